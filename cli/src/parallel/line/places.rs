@@ -8,7 +8,7 @@
 use crate::parallel::scan::SHELLS_MAX;
 use crate::parallel::scan::lexer::{Item, Redirection, Simple, lex};
 use crate::parallel::scan::programs::{Code, code, invocations, is_among, is_shell};
-use crate::parallel::scan::word::{EXPANSION, Quotes, SLOT, Word};
+use crate::parallel::scan::word::{EXPANSION, PLACEHOLDER, Quotes, Word};
 
 /// Commands that give their arguments or their input to a shell.
 const EVALUATORS: &str = "eval trap alias at batch watch script flock tmux screen sem";
@@ -18,14 +18,16 @@ const DISTINCT_EVALUATORS: &str = "ssh rsh su runuser parallel sbatch qsub bsub"
 /// Looks up the body of an exported function.
 pub(super) type Functions<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
 
-/// For each slot in `text`, the quotes around it. `None` is any place where a value is quoted as if
-/// there were none, although there may be.
+/// For each placeholder in `text`, the quotes around it. `None` is any place where a value is
+/// quoted as if there were none, although there may be.
 pub(super) fn find(text: &[u8], functions: Functions<'_>) -> Vec<Option<Quotes>> {
     let items = lex(text);
     let evaluates = evaluates(&items, functions, 0);
     let mut known = Vec::new();
     let mut add = |word: &Word, is_text: bool| {
-        known.extend(word.slots.iter().filter(|(_, quotes)| is_text || *quotes == Quotes::None));
+        known.extend(
+            word.placeholders.iter().filter(|(_, quotes)| is_text || *quotes == Quotes::None),
+        );
     };
     for Simple { words, redirections } in commands(&items) {
         let code = Vec::from_iter(code_texts(words).flat_map(|(_, text)| text));
@@ -37,7 +39,7 @@ pub(super) fn find(text: &[u8], functions: Functions<'_>) -> Vec<Option<Quotes>>
         }
     }
     let quotes_at = |offset| known.iter().find(|&&(at, _)| at == offset).map(|&(_, quotes)| quotes);
-    memchr::memchr_iter(SLOT, text).map(quotes_at).collect()
+    memchr::memchr_iter(PLACEHOLDER, text).map(quotes_at).collect()
 }
 
 fn commands(items: &[Item]) -> impl Iterator<Item = &Simple> {

@@ -7,13 +7,13 @@ use std::{env, mem};
 use super::places;
 use super::quoting::push_quoted;
 use super::replacement::{Part, Replacement, select};
-use crate::parallel::scan::word::{Quotes, SLOT};
+use crate::parallel::scan::word::{PLACEHOLDER, Quotes};
 
 #[derive(Debug)]
 enum Piece {
     Text(Vec<u8>),
     /// With the quotes around it, as `places::find` gives them.
-    Slot(Replacement, Option<Quotes>),
+    Placeholder(Replacement, Option<Quotes>),
     /// With `-q`, one of the command's words ends here.
     Boundary,
 }
@@ -53,11 +53,11 @@ impl Template {
                 pieces.extend(parse(word, names)?.into_iter().chain([Piece::Boundary]));
             }
         }
-        if !pieces.iter().any(Piece::is_slot) {
+        if !pieces.iter().any(Piece::is_placeholder) {
             if !quotes_words && !command.is_empty() {
                 pieces = vec![Piece::Text([&text[..], b" "].concat())];
             }
-            pieces.push(Piece::Slot(Replacement::All(Part::Whole), None));
+            pieces.push(Piece::Placeholder(Replacement::All(Part::Whole), None));
             pieces.extend(quotes_words.then_some(Piece::Boundary));
         }
         let ends_name = |&byte: &u8| is_space(byte) || byte == b'=';
@@ -74,7 +74,7 @@ impl Template {
         if rows_per_command.is_some() && runs.iter().any(|run| has_all(run) && !is_balanced(run)) {
             // Each repetition opens or closes quotes, so what we know of them does not hold.
             for piece in runs.iter_mut().flatten() {
-                if let Piece::Slot(_, quotes) = piece {
+                if let Piece::Placeholder(_, quotes) = piece {
                     *quotes = None;
                 }
             }
@@ -115,7 +115,7 @@ impl Template {
     /// A value in longer quoted text can end those quotes. Later quotes then mean the opposite.
     fn may_shift_quotes(&self, filling: Filling<'_>) -> bool {
         self.runs.iter().flatten().any(|piece| match piece {
-            Piece::Slot(replacement, None) => {
+            Piece::Placeholder(replacement, None) => {
                 filling.texts(*replacement).flatten().any(|byte| b"'\"`\\".contains(byte))
             }
             _ => false,
@@ -140,7 +140,7 @@ impl Writer {
             match piece {
                 Piece::Text(text) => self.text.extend(text),
                 Piece::Boundary => self.separate(),
-                Piece::Slot(replacement, quotes) => {
+                Piece::Placeholder(replacement, quotes) => {
                     for (index, value) in filling.texts(*replacement).enumerate() {
                         if index > 0 {
                             self.separate();
@@ -194,14 +194,14 @@ impl<'a> Filling<'a> {
 }
 
 impl Piece {
-    fn is_slot(&self) -> bool {
-        matches!(self, Self::Slot(..))
+    fn is_placeholder(&self) -> bool {
+        matches!(self, Self::Placeholder(..))
     }
 
     fn text(&self) -> &[u8] {
         match self {
             Self::Text(text) => text,
-            Self::Slot(..) => &[SLOT],
+            Self::Placeholder(..) => &[PLACEHOLDER],
             Self::Boundary => b" ",
         }
     }
@@ -212,7 +212,7 @@ fn parse(text: &[u8], names: &[Vec<u8>]) -> anyhow::Result<Vec<Piece>> {
     let mut at = 0;
     while let Some(&byte) = text.get(at) {
         if let Some((replacement, length)) = Replacement::parse(&text[at..], names)? {
-            pieces.push(Piece::Slot(replacement, None));
+            pieces.push(Piece::Placeholder(replacement, None));
             at += length;
             continue;
         }
@@ -229,7 +229,7 @@ fn find_quotes(pieces: &mut [Piece]) {
     let text = Vec::from_iter(pieces.iter().flat_map(Piece::text).copied());
     let mut places = places::find(&text, &exported_function).into_iter();
     for piece in pieces {
-        if let Piece::Slot(_, quotes) = piece {
+        if let Piece::Placeholder(_, quotes) = piece {
             *quotes = places.next().flatten();
         }
     }
@@ -244,7 +244,7 @@ fn split_at_spaces(pieces: Vec<Piece>) -> Vec<Vec<Piece>> {
     let (mut runs, mut run) = (Vec::new(), Vec::new());
     for piece in pieces {
         match piece {
-            Piece::Slot(..) => run.push(piece),
+            Piece::Placeholder(..) => run.push(piece),
             Piece::Boundary => runs.extend([mem::take(&mut run), vec![piece]]),
             Piece::Text(text) => {
                 for chunk in text.chunk_by(|&left, &right| is_space(left) == is_space(right)) {
@@ -266,7 +266,7 @@ fn is_space(byte: u8) -> bool {
 }
 
 fn has_all(run: &[Piece]) -> bool {
-    run.iter().any(|piece| matches!(piece, Piece::Slot(Replacement::All(_), _)))
+    run.iter().any(|piece| matches!(piece, Piece::Placeholder(Replacement::All(_), _)))
 }
 
 fn is_balanced(run: &[Piece]) -> bool {

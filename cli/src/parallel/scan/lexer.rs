@@ -49,8 +49,8 @@ pub(super) struct Lexer<'a> {
     pub(super) at: usize,
     pub(super) items: Vec<Item>,
     depth: usize,
-    /// Inside backticks or `${…}`, quotes follow other rules, so no slots are reported.
-    pub(super) hides_slots: bool,
+    /// Inside backticks or `${…}`, quotes follow other rules, so no placeholders are reported.
+    pub(super) hides_placeholders: bool,
     /// Those whose bodies begin after the next newline.
     here_documents: Vec<HereDocument>,
 }
@@ -58,7 +58,7 @@ pub(super) struct Lexer<'a> {
 impl<'a> Lexer<'a> {
     fn new(text: &'a [u8], depth: usize) -> Self {
         let (items, here_documents) = (Vec::new(), Vec::new());
-        Self { text, at: 0, items, depth, hides_slots: false, here_documents }
+        Self { text, at: 0, items, depth, hides_placeholders: false, here_documents }
     }
 
     pub(super) fn peek(&self) -> Option<u8> {
@@ -102,7 +102,7 @@ impl<'a> Lexer<'a> {
 
     /// Reads text that has been cut out: that of backticks, or of a here-document.
     pub(super) fn excerpt(&mut self, text: &[u8], read: impl FnOnce(&mut Lexer<'_>)) {
-        let mut inner = Lexer { hides_slots: true, ..Lexer::new(text, self.depth) };
+        let mut inner = Lexer { hides_placeholders: true, ..Lexer::new(text, self.depth) };
         inner.nested(read);
         self.items.append(&mut inner.items);
     }

@@ -5,7 +5,7 @@ use std::mem;
 use super::lexer::{Item, Lexer};
 
 /// Stands for a replacement string in the text that is read. No command can contain this byte.
-pub(crate) const SLOT: u8 = 0;
+pub(crate) const PLACEHOLDER: u8 = 0;
 /// Stands in a word for what only the running shell knows, such as the value of a variable.
 pub(crate) const EXPANSION: u8 = 1;
 
@@ -14,9 +14,9 @@ pub(crate) struct Word {
     /// What the command receives, without the quotes.
     pub(crate) text: Vec<u8>,
     pub(crate) is_quoted: bool,
-    /// The offsets in the whole text of those slots that are outside quotes, or in quotes that hold
-    /// one word.
-    pub(crate) slots: Vec<(usize, Quotes)>,
+    /// The offsets in the whole text of those placeholders that are outside quotes, or in quotes
+    /// that hold one word.
+    pub(crate) placeholders: Vec<(usize, Quotes)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,9 @@ impl Word {
 
 fn is_literal(text: &[u8]) -> bool {
     let has_braces = text.contains(&b'{') && text.contains(&b'}');
-    !text.is_empty() && !has_braces && !text.iter().any(|&byte| matches!(byte, SLOT | EXPANSION))
+    !text.is_empty()
+        && !has_braces
+        && !text.iter().any(|&byte| matches!(byte, PLACEHOLDER | EXPANSION))
 }
 
 fn is_in_name(byte: u8) -> bool {
@@ -106,15 +108,15 @@ impl Lexer<'_> {
     }
 
     fn push(&self, word: &mut Word, byte: u8, quotes: Quotes) {
-        if byte == SLOT && !self.hides_slots {
-            word.slots.push((self.at - 1, quotes));
+        if byte == PLACEHOLDER && !self.hides_placeholders {
+            word.placeholders.push((self.at - 1, quotes));
         }
         word.text.push(byte);
     }
 
     fn quoted(&mut self, word: &mut Word, quotes: Quotes) {
         word.is_quoted = true;
-        let (text_start, slots_start) = (word.text.len(), word.slots.len());
+        let (text_start, placeholders_start) = (word.text.len(), word.placeholders.len());
         if quotes == Quotes::Double {
             self.expanded_text(word, Some(b'"'));
         } else {
@@ -123,8 +125,10 @@ impl Lexer<'_> {
             }
         }
         let is_syntax = |&byte: &u8| is_word_end(byte) || matches!(byte, b'\'' | b'"' | b'`');
-        if word.slots.len() > slots_start && word.text[text_start..].iter().any(is_syntax) {
-            word.slots.truncate(slots_start);
+        if word.placeholders.len() > placeholders_start
+            && word.text[text_start..].iter().any(is_syntax)
+        {
+            word.placeholders.truncate(placeholders_start);
         }
     }
 
@@ -171,7 +175,7 @@ impl Lexer<'_> {
             self.nested(|lexer| lexer.enclosed(b'}'));
         } else if matches!(
             self.peek(),
-            Some(b'0'..=b'9' | b'@' | b'*' | b'#' | b'?' | b'-' | b'$' | b'!' | SLOT)
+            Some(b'0'..=b'9' | b'@' | b'*' | b'#' | b'?' | b'-' | b'$' | b'!' | PLACEHOLDER)
         ) {
             self.at += 1;
         } else if !self.variable() {
@@ -191,7 +195,7 @@ impl Lexer<'_> {
 
     /// Skips to `end`, and notes the expansions on the way.
     fn enclosed(&mut self, end: u8) {
-        let hid_slots = mem::replace(&mut self.hides_slots, true);
+        let hid_placeholders = mem::replace(&mut self.hides_placeholders, true);
         let ignored = &mut Word::default();
         while let Some(byte) = self.next().filter(|&byte| byte != end) {
             match byte {
@@ -203,12 +207,12 @@ impl Lexer<'_> {
                 _ => {}
             }
         }
-        self.hides_slots = hid_slots;
+        self.hides_placeholders = hid_placeholders;
     }
 
     /// Reads what follows `((`, where a variable needs no dollar sign.
     pub(super) fn arithmetic(&mut self) {
-        let hid_slots = mem::replace(&mut self.hides_slots, true);
+        let hid_placeholders = mem::replace(&mut self.hides_placeholders, true);
         let mut open = 2;
         while let Some(byte) = self.peek() {
             if is_in_name(byte) {
@@ -229,7 +233,7 @@ impl Lexer<'_> {
                 _ => {}
             }
         }
-        self.hides_slots = hid_slots;
+        self.hides_placeholders = hid_placeholders;
     }
 
     fn backticks(&mut self, word: &mut Word) {
