@@ -12,12 +12,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use allhands_variables::ALLHANDS_MOMENT;
 use rustix::fs::{AtFlags, CWD};
 
 use crate::variables::environ_addresses;
-
-/// The environment variable that holds a batch's [`SnapshotId`].
-pub const SNAPSHOT_ID_VARIABLE: &str = "ALLHANDS_MOMENT";
 
 /// Identifies a snapshot of the environment variables and the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,11 +28,11 @@ struct Snapshot {
     /// The differences from [`Snapshots::initial_variables`]. `None` means that the variable was
     /// removed.
     changes: Vec<(OsString, Option<OsString>)>,
-    directory: DirectoryIdentity,
+    directory: DirectoryId,
 }
 
 /// A directory's path, device and inode. The inode tells a recreated directory from the original.
-type DirectoryIdentity = Option<(PathBuf, u64, u64)>;
+type DirectoryId = Option<(PathBuf, u64, u64)>;
 
 /// All snapshots so far. None is ever dropped, because the worker may start an executor for an
 /// earlier call at any time.
@@ -71,7 +69,7 @@ fn current_variables() -> Variables {
     std::env::vars_os().collect()
 }
 
-fn current_directory() -> DirectoryIdentity {
+fn current_directory() -> DirectoryId {
     let status = rustix::fs::statat(CWD, c"", AtFlags::EMPTY_PATH).ok()?;
     Some((std::env::current_dir().ok()?, status.st_dev, status.st_ino))
 }
@@ -105,7 +103,7 @@ impl SnapshotId {
         Some(id)
     }
 
-    /// Formats the id as a value for [`SNAPSHOT_ID_VARIABLE`].
+    /// Formats the id as a value for [`ALLHANDS_MOMENT`].
     pub fn to_env_value(self) -> String {
         self.0.to_string()
     }
@@ -114,7 +112,7 @@ impl SnapshotId {
 /// If `env` contains a known snapshot id, gives `command` that snapshot's environment and working
 /// directory, and returns `true`.
 pub fn apply_to_command(env: &[(String, String)], command: &mut Command) -> bool {
-    let named = env.iter().find(|(name, _)| name == SNAPSHOT_ID_VARIABLE);
+    let named = env.iter().find(|(name, _)| name == ALLHANDS_MOMENT);
     let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
     let (Some(number), Some(all)) = (number, lock_snapshots()) else { return false };
     let Some(state) = all.snapshots_by_id.get(number) else { return false };

@@ -1,5 +1,5 @@
 //! What an executor asks its worker about the program's folder, on a
-//! [socket](crate::options::environment::FOLDER_SOCKET) that only newer workers offer.
+//! [socket](allhands_variables::ALLHANDS_FOLDER_SOCKET) that only newer workers offer.
 //!
 //! Each message is its length as a u32 LE, and its encoding. Paths are the program's absolute ones.
 
@@ -22,11 +22,11 @@ pub enum Request {
     Revert { paths: Vec<Vec<u8>>, kept_directories: Vec<Vec<u8>> },
     /// Makes this and each later reply a [`FullReply`]. The reply to `Show` then lists the changed
     /// paths of a mounted workspace too. This request and the later ones need
-    /// [`FOLDER_ATTRIBUTES`](crate::options::environment::FOLDER_ATTRIBUTES).
+    /// `ALLHANDS_FOLDER_ATTRIBUTES`.
     WantAttributes,
     /// Asks for the worker's copy of a file, also in a mounted workspace. It stays until the next
     /// `Revert`.
-    Original { path: Vec<u8> },
+    MasterCopy { path: Vec<u8> },
     /// Has the executor killed, because its tasks need a new process.
     Replace,
 }
@@ -59,8 +59,8 @@ pub enum Item {
     Link {
         target: Vec<u8>,
     },
-    /// `original` is the worker's read-only copy. It is empty if the workspace is mounted.
+    /// `master_copy` is the worker's read-only copy. It is empty if the workspace is mounted.
     File {
-        original: Vec<u8>,
+        master_copy: Vec<u8>,
     },
 }

@@ -12,13 +12,14 @@ use std::sync::{Arc, Mutex};
 
 use allhands_common::codec;
 use allhands_common::failure::Cause;
-use allhands_common::options::environment::{FOLDER_ATTRIBUTES, FOLDER_SOCKET, MOUNT_HOLDER};
-use allhands_common::options::variables::FILES_TREE;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::folder::{Attributes, FullReply, Item, Request};
 use allhands_store::folder::split_tree_id;
 use allhands_store::scratch;
 use allhands_store::tree::{stamp, under_root};
+use allhands_variables::{
+    ALLHANDS_FILES_TREE, ALLHANDS_FOLDER_ATTRIBUTES, ALLHANDS_FOLDER_SOCKET, ALLHANDS_MOUNT_HOLDER,
+};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::geteuid;
 
@@ -51,7 +52,7 @@ struct Shown {
     unapplied: SortedMap<PathBuf, FolderEntry>,
 }
 
-/// The version of the folder that the value of [`FILES_TREE`] names.
+/// The version of the folder that the value of [`ALLHANDS_FILES_TREE`] names.
 pub(super) fn version_of(stamp: &str) -> Option<u32> {
     Some(split_tree_id(stamp::tree_id(stamp)?).1)
 }
@@ -59,16 +60,16 @@ pub(super) fn version_of(stamp: &str) -> Option<u32> {
 impl FolderLink {
     /// Returns `None` if the worker starts a new process for each version.
     pub(super) fn connect() -> io::Result<Option<Self>> {
-        let socket = std::env::var_os(FOLDER_SOCKET);
-        let version = std::env::var(FILES_TREE).ok().and_then(|stamp| version_of(&stamp));
+        let socket = std::env::var_os(ALLHANDS_FOLDER_SOCKET);
+        let version = std::env::var(ALLHANDS_FILES_TREE).ok().and_then(|stamp| version_of(&stamp));
         let Some((socket, version)) = socket.zip(version) else { return Ok(None) };
         // Such a worker has the same version of the executor's messages, so it was not refused.
-        if std::env::var_os(FOLDER_ATTRIBUTES).is_none() {
+        if std::env::var_os(ALLHANDS_FOLDER_ATTRIBUTES).is_none() {
             return Err(io::Error::other("the worker has a release before 0.1.4: upgrade it"));
         }
         let link = Self {
             socket: UnixStream::connect(socket)?.into(),
-            is_mounted: std::env::var_os(MOUNT_HOLDER).is_some(),
+            is_mounted: std::env::var_os(ALLHANDS_MOUNT_HOLDER).is_some(),
             shown: Shown { version, guard: Arc::default(), unapplied: SortedMap::new() }.into(),
             changes: Mutex::default(),
         };
@@ -77,10 +78,10 @@ impl FolderLink {
     }
 
     /// The worker's copy of a file of a mounted folder, which stays until the next revert.
-    pub(super) fn original(&self, path: &Path) -> Option<PathBuf> {
-        let request = Request::Original { path: path.as_os_str().as_bytes().into() };
+    pub(super) fn master_copy(&self, path: &Path) -> Option<PathBuf> {
+        let request = Request::MasterCopy { path: path.as_os_str().as_bytes().into() };
         let (_, entry) = self.ask(&request).ok()?.pop()?;
-        if let Item::File { original } = entry.item { Some(to_path(&original)) } else { None }
+        if let Item::File { master_copy } = entry.item { Some(to_path(&master_copy)) } else { None }
     }
 
     /// Has the worker kill this process, and give its tasks to a new one.
@@ -190,10 +191,10 @@ pub(super) fn put(
             symlink(under_root(root, to_path(target)), place)
         }
         Item::Link { target } => symlink(to_path(target), place),
-        Item::File { original } if is_output => copy(&to_path(original), &place, 0o200),
+        Item::File { master_copy } if is_output => copy(&to_path(master_copy), &place, 0o200),
         // Root could write through a hard link.
-        Item::File { original } if geteuid().is_root() => copy(&to_path(original), &place, 0),
-        Item::File { original } => fs::hard_link(to_path(original), place),
+        Item::File { master_copy } if geteuid().is_root() => copy(&to_path(master_copy), &place, 0),
+        Item::File { master_copy } => fs::hard_link(to_path(master_copy), place),
     }
 }
 
@@ -218,11 +219,11 @@ pub(super) fn remove(place: &Path) -> io::Result<()> {
 }
 
 /// Copies a file with its modification time, and adds the bits `extra_mode` to its permissions.
-pub(super) fn copy(original: &Path, place: &Path, extra_mode: u32) -> io::Result<()> {
-    let mut original = File::open(original)?;
-    let stat = original.metadata()?;
+pub(super) fn copy(master_copy: &Path, place: &Path, extra_mode: u32) -> io::Result<()> {
+    let mut master_copy = File::open(master_copy)?;
+    let stat = master_copy.metadata()?;
     let mut copy = File::create_new(place)?;
-    io::copy(&mut original, &mut copy)?;
+    io::copy(&mut master_copy, &mut copy)?;
     copy.set_modified(stat.modified()?)?;
     copy.set_permissions(Permissions::from_mode(stat.mode() | extra_mode))
 }
