@@ -33,11 +33,13 @@ use std::thread;
 
 use allhands::Cluster;
 use allhands::interpreter::{self, warnings};
-use allhands_os::machine;
+use allhands_os::{machine, proc};
 use allhands_store::scratch;
 use anyhow::Context;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use rustix::process::Signal;
 use tokio::runtime::Builder;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::ParallelArgs;
 use crate::args::parallel::{self as flags, LineArgs, Stop};
@@ -101,6 +103,9 @@ fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> 
     let mut needs = Needs::new(args, &template)?;
     let commands = line.into_commands()?;
     let total = commands.total();
+    if args.remote_cluster().is_some() && total.is_none_or(|total| total > 1) {
+        requirements::check_appends(&template)?;
+    }
     task::describe(&template, needs.is_portable()?, invocation)?;
     let (cluster, limit) = open_cluster(args, total)?;
     // Opening may empty the log, so it comes after all that can be refused.
@@ -151,15 +156,21 @@ fn open_cluster(args: &ParallelArgs, total: Option<u64>) -> anyhow::Result<(Clus
     Ok((cluster, limit))
 }
 
-/// Returns a flag that Ctrl-C and SIGTERM set. They also wake this thread.
+/// Returns a flag that Ctrl-C, SIGTERM and a closed terminal set. They also wake this thread.
 fn watch_signals() -> anyhow::Result<Arc<AtomicBool>> {
     let runtime = Builder::new_current_thread().enable_io().build()?;
-    let signal = runtime.block_on(async { io::Result::Ok(Box::pin(shutdown_signal()?)) })?;
+    let (shutdown, hangup) = runtime.block_on(async {
+        let hangup = (!proc::ignores(Signal::HUP)).then(|| signal(SignalKind::hangup()));
+        io::Result::Ok((Box::pin(shutdown_signal()?), hangup.transpose()?))
+    })?;
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let (flag, main) = (Arc::clone(&is_interrupted), thread::current());
     let watch = move || {
         runtime.block_on(async {
-            signal.await;
+            tokio::select! {
+                () = shutdown => {}
+                Some(()) = async { hangup?.recv().await } => {}
+            }
             flag.store(true, Ordering::Relaxed);
             main.unpark();
             // The runtime also waits for a second signal.

@@ -124,7 +124,7 @@ impl Batches {
             run.set_held_results(held_count);
             run.update_window();
         }
-        // All are admitted before any is sent, so that a line which cannot work runs nothing.
+        // All are admitted before any is sent, so that one look at the folder serves them.
         let mut admitted = Vec::new();
         let mut changes = false;
         let room = self.room();

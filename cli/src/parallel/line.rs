@@ -1,6 +1,7 @@
 //! Turns a line in GNU parallel's language into commands for the shell.
 
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::Instant;
 
 use crate::args::parallel::LineArgs;
@@ -91,6 +92,14 @@ impl Line {
 
     pub(crate) fn reads_standard_input(&self) -> bool {
         self.groups.iter().flatten().any(Source::is_standard_input)
+    }
+
+    /// The files of `::::` and `-a`.
+    pub(crate) fn files(&self) -> impl Iterator<Item = &Path> {
+        self.groups.iter().flatten().filter_map(|source| match source {
+            Source::File(path) => Some(path.as_path()),
+            Source::Values(_) | Source::StandardInput => None,
+        })
     }
 
     /// Opens the sources. With `--header`, it waits for their first lines.

@@ -2,7 +2,7 @@
 //! worker, where nothing tells of this shell or of its tools.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::{self, Path, PathBuf};
 
 use allhands::interpreter::trees::resolved;
 use anyhow::{anyhow, ensure};
@@ -17,6 +17,7 @@ use crate::tools::{ALLHANDS, Tools};
 
 pub(crate) struct Outline {
     pub(crate) tools: Tools,
+    /// The scripts that the commands give to a shell, and the lists of values.
     pub(crate) scripts: Vec<PathBuf>,
     /// The variables that the line finds on its worker.
     pub(crate) variables: Vec<(String, OsString)>,
@@ -47,6 +48,14 @@ impl Outline {
         check_template(&template)?;
         run.name.get_or_insert_with(|| task::job_name(&template));
         let mut requirements = Requirements::new(&args, &template)?;
+        for list in line.files() {
+            ensure!(
+                list.is_file() || !list.exists(),
+                "the line could not read {} on a worker: put the values into a file",
+                list.display()
+            );
+            requirements.scripts.insert(path::absolute(list)?);
+        }
         for command in line.into_commands()? {
             requirements.add(&command?.text)?;
         }

@@ -31,8 +31,8 @@ use crate::tools::lookup;
 const LISTED_FAILURES_MAX: usize = 20;
 const LISTED_BYTES_MAX: usize = 300;
 
-/// What the log says of a command for which the cluster has no outcome.
-const NO_OUTCOME: (i32, i32) = (255, 0);
+/// What the log says of a command whose outcome, or one of whose files, cannot come back.
+const UNDELIVERED: (i32, i32) = (255, 0);
 
 /// A shell's status for a command that it cannot find.
 const NOT_FOUND: i32 = 127;
@@ -57,6 +57,7 @@ pub(super) struct Report {
     /// The first failures, by the commands' numbers.
     failures: BTreeMap<u64, String>,
     is_halted: bool,
+    has_warned_of_leftover: bool,
     /// The files that commands have sent back. `None` after the warning about them.
     files: Option<RecentPaths>,
 }
@@ -114,6 +115,7 @@ impl Report {
             failed_count: 0,
             failures: BTreeMap::new(),
             is_halted: false,
+            has_warned_of_leftover: false,
             files: Some(RecentPaths::default()),
         })
     }
@@ -129,6 +131,7 @@ impl Report {
         self.is_halted |= stop.is_some();
         self.ended_count += 1;
         self.note_failure(&ended);
+        self.warn_of_leftover(&ended);
         self.warn_of_shared_file(&ended);
         if !self.keeps_order {
             self.publish(&ended)?;
@@ -143,20 +146,43 @@ impl Report {
     }
 
     fn note_failure(&mut self, Ended { command, outcome, .. }: &Ended) {
-        let why = match outcome.as_ref().map(|outcome| outcome.end) {
-            Ok(End::Exited(0)) => return,
-            Ok(End::Exited(NOT_FOUND)) => explain_not_found(&command.text),
-            Ok(End::Exited(status)) => format!("exit status {status}"),
-            Ok(End::Killed { signal }) => format!("killed by signal {signal}"),
-            Ok(End::TimedOut) => "timed out".into(),
-            Ok(End::Cancelled) => "cancelled".into(),
-            Err(why) => why.clone(),
+        let why = match outcome {
+            Ok(outcome) => self.explain_failure(outcome, command),
+            Err(why) => Some(why.clone()),
         };
+        let Some(why) = why else { return };
         self.failed_count += 1;
         let text = without_middle(&String::from_utf8_lossy(&command.text), LISTED_BYTES_MAX);
         self.failures.insert(command.number, format!("{}: {}", printable(&text), printable(&why)));
         if self.failures.len() > LISTED_FAILURES_MAX {
             self.failures.pop_last();
+        }
+    }
+
+    fn explain_failure(&self, outcome: &Outcome, command: &Command) -> Option<String> {
+        Some(match outcome.end {
+            End::Exited(0) => format!(
+                "{} cannot come back, since it is a link, a pipe or a socket: remove it at the \
+                 command's end, or make a copy instead",
+                output::quote_path(self.relative(outcome.special_file.as_ref()?.as_ref()))
+            ),
+            End::Exited(NOT_FOUND) => explain_not_found(&command.text, self.is_local),
+            End::Exited(status) => format!("exit status {status}"),
+            End::Killed { signal } => format!("killed by signal {signal}"),
+            End::TimedOut => "timed out".into(),
+            End::Cancelled => "cancelled".into(),
+        })
+    }
+
+    fn warn_of_leftover(&mut self, Ended { command, outcome, .. }: &Ended) {
+        let Ok(Outcome { leftover: Some(name), .. }) = outcome else { return };
+        if !std::mem::replace(&mut self.has_warned_of_leftover, true) {
+            self.notice(&format!(
+                "warning: command {} has left `{}` running, and what that writes from now on may be \
+                 lost. End the command with `wait`, or kill what it has started",
+                command.number,
+                printable(name)
+            ));
         }
     }
 
@@ -178,6 +204,7 @@ impl Report {
     }
 
     /// Logs a command only after its output is printed, since a resumed line would skip it.
+    #[expect(clippy::disallowed_methods, reason = "people read the log's times")]
     fn publish(&mut self, ended: &Ended) -> anyhow::Result<()> {
         let Ended { command, outcome, .. } = ended;
         let outcome = outcome.as_ref().ok();
@@ -276,17 +303,22 @@ impl Report {
 }
 
 fn codes_of(ended: &Ended) -> (i32, i32) {
-    ended.outcome.as_ref().map_or(NO_OUTCOME, |outcome| outcome.end.codes())
+    match &ended.outcome {
+        Ok(Outcome { end: End::Exited(0), special_file: Some(_), .. }) | Err(_) => UNDELIVERED,
+        Ok(outcome) => outcome.end.codes(),
+    }
 }
 
-fn explain_not_found(text: &[u8]) -> String {
+fn explain_not_found(text: &[u8], is_local: bool) -> String {
     let is_here = |name: &&OsString| {
         !lookup::is_path(name) && Path::new(name).is_file() && lookup::find(name).is_none()
     };
     let hint = scan(text).commands.iter().find(is_here).map(|name| {
         format!(". The shell does not look in this folder: write ./{}", name.display())
     });
-    format!("exit status {NOT_FOUND}{}", hint.unwrap_or_default())
+    let otherwise =
+        if is_local { "" } else { ". If the worker lacks a tool, send it with `--tool`" };
+    format!("exit status {NOT_FOUND}{}", hint.as_deref().unwrap_or(otherwise))
 }
 
 fn new_bar(total: Option<u64>) -> anyhow::Result<ProgressBar> {

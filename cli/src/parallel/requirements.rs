@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
-use std::hash::{BuildHasher, RandomState};
-use std::path::{self, Path, PathBuf};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::path::{self, PathBuf};
 
 use allhands::interpreter::EnvSettings;
+use allhands::interpreter::trees::expand_home;
 use allhands_worker::pool::THREAD_VARIABLES;
-use anyhow::{bail, ensure};
+use anyhow::{anyhow, bail, ensure};
 
 use super::scan::Scan;
 use super::shell::{self, Functions};
@@ -43,6 +44,9 @@ const WORKER_VARIABLES: [&str; 17] = [
 /// GNU parallel sets these for its commands, and we do not.
 const MISSING_VARIABLES: [&str; 3] = ["PARALLEL_JOBSLOT", "PARALLEL_PID", "PARALLEL_TMP"];
 
+/// The ends of the paths of what `source` is given to enter a Python or conda environment.
+const ACTIVATION_SCRIPTS: [&str; 2] = ["bin/activate", "profile.d/conda.sh"];
+
 /// How many paths [`RecentPaths`] remembers, since the input may be endless.
 const RECENT_PATHS_MAX: usize = 1 << 16;
 
@@ -60,7 +64,7 @@ pub(crate) struct Requirements {
 
 /// The hashes of the latest paths.
 #[derive(Default)]
-pub(super) struct RecentPaths(HashSet<u64>, RandomState);
+pub(super) struct RecentPaths(HashSet<u64>, BuildHasherDefault<DefaultHasher>);
 
 impl RecentPaths {
     /// Returns whether `path` is new.
@@ -79,6 +83,19 @@ pub(super) fn check_template(template: &[u8]) -> anyhow::Result<()> {
         bail!("commands do not get GNU parallel's ${name}. $PARALLEL_SEQ is a command's number");
     }
     Ok(())
+}
+
+/// Refuses a `template` with which all commands would append to one file, before any has.
+pub(super) fn check_appends(template: &[u8]) -> anyhow::Result<()> {
+    let appended = Functions::exported().scan(template).appended;
+    appended.first().map_or(Ok(()), |file| Err(refuse_appending(file)))
+}
+
+fn refuse_appending(file: &OsStr) -> anyhow::Error {
+    anyhow!(
+        "several commands append to {}, which cannot work across machines. {APPEND_CURE}",
+        output::quote_path(file.as_ref())
+    )
 }
 
 impl Requirements {
@@ -110,17 +127,20 @@ impl Requirements {
         let named = self.functions.scan(text);
         self.check_variables(&named)?;
         for file in BTreeSet::from_iter(&named.appended) {
-            ensure!(
-                self.appended.insert(file),
-                "several commands append to {}, which cannot work across machines. {APPEND_CURE}",
-                output::quote_path(file.as_ref())
-            );
+            ensure!(self.appended.insert(file), refuse_appending(file));
         }
         let mut needs_more = false;
         for name in &named.commands {
             needs_more |= self.tools.add(name)?;
         }
-        for script in named.scripts.iter().filter(|script| Path::new(script).is_file()) {
+        let scripts = named.scripts.into_iter().map(|script| expand_home(script.into()));
+        for script in scripts.filter(|script| script.is_file()) {
+            ensure!(
+                !ACTIVATION_SCRIPTS.iter().any(|name| script.ends_with(name)),
+                "an environment that a command activates, as with {}, is not sent: activate it \
+                 before `allhands parallel` instead",
+                output::quote_path(&script)
+            );
             needs_more |= self.scripts.insert(path::absolute(script)?);
         }
         Ok(needs_more)

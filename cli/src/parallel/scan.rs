@@ -1,8 +1,8 @@
 //! Finds what shell text needs from its surroundings: programs, scripts, variables, and files that
 //! it appends to. It runs nothing, so it sees only what is written out.
 
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 pub(super) mod lexer;
 pub(super) mod programs;
@@ -11,7 +11,9 @@ mod tests;
 pub(super) mod word;
 
 use lexer::{Item, Redirection, Simple, lex};
-use programs::{Code, has_flag, invocations, is_builtin, is_device, is_shell, split_flags};
+use programs::{
+    Code, has_flag, invocations, is_among, is_builtin, is_device, is_shell, split_flags,
+};
 use word::Word;
 
 /// How many levels of `sh -c` are followed.
@@ -25,8 +27,9 @@ pub(crate) struct Scan {
     pub(crate) commands: Vec<OsString>,
     /// The files of `bash FILE` and `source FILE`.
     pub(crate) scripts: Vec<OsString>,
-    /// Those that are expanded before the text assigns them.
+    /// Those that are expanded where the text has not certainly assigned them.
     pub(crate) variables: Vec<String>,
+    /// Without the relative paths that follow a `cd`.
     pub(crate) appended: Vec<OsString>,
 }
 
@@ -42,7 +45,10 @@ pub(crate) fn scan(text: &[u8]) -> Scan {
 struct Scanner {
     found: Scan,
     assigned: Vec<Vec<u8>>,
+    /// How many variables were assigned at each open [`Item::Begin`].
+    blocks: Vec<usize>,
     functions: Vec<Vec<u8>>,
+    has_changed_directory: bool,
 }
 
 impl Scanner {
@@ -58,19 +64,20 @@ impl Scanner {
                 }
                 Item::Set(name) => self.assigned.push(name.into()),
                 Item::Function(name) => self.functions.push(name),
+                Item::Begin => self.blocks.push(self.assigned.len()),
+                Item::End => self.assigned.truncate(self.blocks.pop().unwrap_or(0)),
             }
         }
     }
 
     fn command(&mut self, Simple { words, redirections }: &Simple, shells: usize) {
+        let before = self.assigned.len();
         self.assign(words.iter().map_while(Word::assigned_name));
-        for (word, arguments) in invocations(words) {
-            if !is_builtin(&word.text) {
-                add(&mut self.found.commands, word);
-            }
-            if let Some(name) = word.base_name() {
-                self.arguments(name, arguments, shells);
-            }
+        let prefix = before..self.assigned.len();
+        self.start(words, shells);
+        if prefix.len() < words.len() {
+            // In `A=1 b`, the variable is set only for `b`.
+            self.assigned.drain(prefix);
         }
         for (kind, target) in redirections {
             if *kind == Redirection::Append {
@@ -79,9 +86,30 @@ impl Scanner {
         }
     }
 
+    fn start(&mut self, words: &[Word], shells: usize) {
+        for (word, arguments) in invocations(words) {
+            if !is_builtin(&word.text) {
+                add(&mut self.found.commands, word);
+            }
+            if let Some(name) = word.base_name() {
+                self.arguments(name, arguments, shells);
+            }
+        }
+    }
+
     fn arguments(&mut self, name: &[u8], arguments: &[Word], shells: usize) {
         let texts = arguments.iter().map(|word| &word.text[..]);
         match name {
+            b"cd" | b"pushd" => self.has_changed_directory = true,
+            b"eval" if shells < SHELLS_MAX => {
+                self.inner_text(&Vec::from_iter(texts).join(&b' '), shells);
+            }
+            b"find" if shells < SHELLS_MAX => {
+                let starts = |word: &Word| is_among(&word.text, "-exec -execdir");
+                for started in arguments.split(starts).skip(1) {
+                    self.start(started, shells + 1);
+                }
+            }
             b"env" | b"export" | b"readonly" => {
                 self.assign(arguments.iter().filter_map(Word::assigned_name));
             }
@@ -104,10 +132,7 @@ impl Scanner {
             _ if is_shell(name) || matches!(name, b"." | b"source") => {
                 match programs::code(name, arguments) {
                     Some(Code::Text([script])) if shells < SHELLS_MAX => {
-                        // What the inner shell assigns is gone when it ends.
-                        let assigned = self.assigned.len();
-                        self.text(&script.text, shells + 1);
-                        self.assigned.truncate(assigned);
+                        self.inner_text(&script.text, shells);
                     }
                     Some(Code::File(script)) => add(&mut self.found.scripts, script),
                     _ => {}
@@ -117,21 +142,29 @@ impl Scanner {
         }
     }
 
+    /// What an inner shell assigns is gone when it ends.
+    fn inner_text(&mut self, text: &[u8], shells: usize) {
+        let (assigned, blocks) = (self.assigned.clone(), std::mem::take(&mut self.blocks));
+        self.text(text, shells + 1);
+        (self.assigned, self.blocks) = (assigned, blocks);
+    }
+
     fn assign<'a>(&mut self, names: impl Iterator<Item = &'a [u8]>) {
         self.assigned.extend(names.map(Vec::from));
     }
 
     fn append_to(&mut self, file: &Word) {
-        if !is_device(&file.text) {
+        let is_absolute = file.text.starts_with(b"/") || file.directory == Some(b'~');
+        if !is_device(&file.text) && (is_absolute || !self.has_changed_directory) {
             add(&mut self.found.appended, file);
         }
     }
 }
 
 fn add(list: &mut Vec<OsString>, word: &Word) {
-    if let Some(text) = word.literal().map(OsStr::from_bytes)
-        && !list.iter().any(|known| known == text)
+    if let Some(text) = word.path().map(OsString::from_vec)
+        && !list.contains(&text)
     {
-        list.push(text.into());
+        list.push(text);
     }
 }

@@ -6,6 +6,7 @@
 //! the arguments and [`Outcome`] are formats between releases.
 
 mod capture;
+mod leftovers;
 mod process;
 
 use std::collections::BTreeMap;
@@ -33,7 +34,7 @@ use crate::invocation::Invocation;
 use crate::{orphans, tools};
 pub(super) use capture::{Output, write_tagged};
 pub(super) use process::End;
-use process::GRACE;
+use process::{GRACE, Try};
 
 /// The command's number, as under GNU parallel.
 const NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
@@ -72,6 +73,10 @@ pub(super) struct Outcome {
     pub(super) stderr: Output,
     /// The files that come back with it.
     pub(super) files: Vec<OsString>,
+    /// A link, pipe or socket that it has made, which cannot come back.
+    pub(super) special_file: Option<OsString>,
+    /// The name of a process that it has left running.
+    pub(super) leftover: Option<String>,
 }
 
 /// The one function of a line's job.
@@ -174,6 +179,7 @@ fn run_task(_: Codec, arguments: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     encoded.map_or_else(|message| CallStatus::BadResult { message }, |()| CallStatus::Done)
 }
 
+#[expect(clippy::disallowed_methods, reason = "people read the start in the job log")]
 fn run_command(text: &[u8], number: &[u8], tag: Option<&[u8]>) -> anyhow::Result<Outcome> {
     let instructions = interpreter::lend_context::<Instructions>();
     let mut command = shell_command(&instructions, text, number);
@@ -185,7 +191,8 @@ fn run_command(text: &[u8], number: &[u8], tag: Option<&[u8]>) -> anyhow::Result
     loop {
         let (started, clock) = (SystemTime::now(), Instant::now());
         let mut captures = capture::pair(instructions.prints_lines, tag);
-        let end = process::run(&mut command, instructions.timeout, &mut captures)?;
+        let Try { end, leftover } =
+            process::run(&mut command, instructions.timeout, &mut captures)?;
         if matches!(end, End::TimedOut | End::Cancelled) {
             // With this process, the worker ends those that have left the command's group.
             interpreter::retire();
@@ -193,11 +200,22 @@ fn run_command(text: &[u8], number: &[u8], tag: Option<&[u8]>) -> anyhow::Result
         tries_left = tries_left.saturating_sub(1);
         if end.is_success() || end == End::Cancelled || tries_left == 0 {
             let [stdout, stderr] = captures.map(capture::Capture::finish);
-            let files = workspace::written_files().context("cannot list the command's files")?;
-            let files = files.into_iter().map(Into::into).collect();
+            let written = workspace::written_files().context("cannot list the command's files")?;
+            let files = written.sent.into_iter().map(Into::into).collect();
+            let special_file = written.special.into_iter().next().map(Into::into);
             let runtime = clock.elapsed();
             let (stdout, stderr) = (stdout?, stderr?);
-            return Ok(Outcome { end, host, started, runtime, stdout, stderr, files });
+            return Ok(Outcome {
+                end,
+                host,
+                started,
+                runtime,
+                stdout,
+                stderr,
+                files,
+                special_file,
+                leftover,
+            });
         }
     }
 }

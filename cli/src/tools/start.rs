@@ -82,7 +82,11 @@ fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow
         |directories: &[OsString]| Vec::from_iter(directories.iter().map(|one| tree.place(one)));
     let mut first = Vec::from_iter(write_launchers(plan, tree)?);
     first.extend(place(&plan.path_start));
-    extend_list(variables, "PATH", first, place(&plan.path_end));
+    let mut last = place(&plan.path_end);
+    // A script may call `allhands`, which `up` has not installed in a directory on PATH.
+    let own = PathBuf::from(own_executable());
+    last.extend(own.parent().filter(|_| own.ends_with(super::ALLHANDS)).map(PathBuf::from));
+    extend_list(variables, "PATH", first, last);
     extend_list(variables, LIBRARY_PATH, tree.libraries_for_all(plan), Vec::new());
     for (name, value) in &plan.variables {
         variables.entry(name.clone()).or_insert_with(|| tree.relocate(value, &plan.prefixes));
@@ -90,7 +94,7 @@ fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow
     if let Some(cache) = tree.bytecode_cache()
         && !plan.prefixes.is_empty()
     {
-        variables.entry("PYTHONPYCACHEPREFIX".into()).or_insert(cache.into());
+        variables.entry("PYTHONPYCACHEPREFIX".into()).or_insert_with(|| cache.into());
     }
     let search_path = variables.get(OsStr::new("PATH")).cloned().unwrap_or_default();
     let missing = plan.required.iter().filter(|name| find_in(&search_path, name).is_none());

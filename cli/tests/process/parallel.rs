@@ -60,6 +60,15 @@ fn mistake_of_the_line_is_no_count_of_failures() {
 }
 
 #[test]
+fn command_ends_after_the_processes_that_still_work_for_it() {
+    let script = r#"parallel 'seq 300000 > >(sort -rn | gzip >{}.gz)' ::: a b; zcat *.gz | wc -l
+        parallel 'sleep 1000 & echo' ::: c d | sort"#;
+    let (_, out, errors) = try_script(script);
+    assert_eq!(out, "600000\nc\nd\n");
+    assert_eq!(errors.matches("has left `sleep` running").count(), 1, "{errors}");
+}
+
+#[test]
 fn name_that_the_header_lacks_is_told() {
     let line = "parallel --header : -C, 'echo ${A} {a} {b.} {1}' :::";
     let (_, _, errors) = try_script(&format!("{line} a,b 1,2"));
@@ -120,7 +129,7 @@ fn timeout_keeps_the_output_and_spares_other_commands() {
 
 #[test]
 fn grandchildren_end_with_the_line_however_it_ends() {
-    let ends = [("TERM", "setsid", "130\n"), ("KILL", "", "137\n")];
+    let ends = [("TERM", "setsid", "130\n"), ("HUP", "setsid", "130\n"), ("KILL", "", "137\n")];
     for (signal, escape, status) in ends {
         let folder = TempDir::new().unwrap();
         let script = format!(

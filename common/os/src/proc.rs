@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::param::{clock_ticks_per_second, page_size};
-use rustix::process::{Pid, test_kill_process};
+use rustix::process::{Pid, Signal, test_kill_process};
 
 /// A path to this process's executable, which works even after a rebuild has replaced the file.
 pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
@@ -107,6 +107,22 @@ pub fn has_exited(process: Pid) -> bool {
     };
     let [state, threads] = [3, 20].map(|number| stat_fields_from(&stat, number)?.next());
     state == Some("Z") && threads == Some("1")
+}
+
+/// Whether a thread of a process computes, or waits for a processor or a disk.
+pub fn is_busy(process: i32) -> bool {
+    list_ids(&format!("{process}/task")).into_iter().flatten().any(|thread| {
+        let stat = read_text(&format!("{process}/task/{thread}/stat")).unwrap_or_default();
+        matches!(stat_fields_from(&stat, 3).and_then(|mut fields| fields.next()), Some("R" | "D"))
+    })
+}
+
+/// Whether this process ignores a signal, as `nohup` makes it.
+pub fn ignores(signal: Signal) -> bool {
+    let status = read_text("self/status").unwrap_or_default();
+    let digits = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = digits.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & 1 << (signal.as_raw() - 1) != 0)
 }
 
 /// The addresses from the start of this executable's data to the start of the heap.

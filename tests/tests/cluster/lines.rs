@@ -35,6 +35,18 @@ pub(crate) fn commands_get_their_files_functions_and_tools_and_failed_ones_retur
     });
 }
 
+pub(crate) fn command_returns_the_files_beside_a_link_and_those_written_after_its_shell() {
+    let line = r#"
+        parallel --share . 'seq 300000 > >(sort -rn | gzip >{}.gz)' ::: a; zcat a.gz | wc -l
+        parallel --share . 'echo kept >{}; ln -s {} link; echo printed' ::: b; echo $?; cat b
+        mkdir p q; parallel --share . 'cd {} && echo {} >>log' ::: p q; cat p/log q/log"#;
+    with_both_kinds_of_workers(|dev, _| {
+        let (_, out, errors) = run(&mut script(&User::new(dev), line));
+        assert_eq!(out, "300000\nprinted\n1\nkept\np\nq\n", "{errors}");
+        assert!(errors.contains("link cannot come back"), "{errors}");
+    });
+}
+
 pub(crate) fn command_sees_the_folder_as_of_its_line() {
     let line = r#"
         for n in 1 2 3; do
@@ -52,7 +64,9 @@ pub(crate) fn what_cannot_work_on_a_cluster_is_said_once_with_its_cure() {
         for (line, cure) in [
             ("export A=1; parallel 'echo $A' ::: 1 2", "add `--env A`"),
             ("f() { echo $A; }; export -f f; export A=1; parallel f ::: 1", "add `--env A`"),
-            ("parallel --share . 'echo {} >>all' ::: 1 2", "redirect the output"),
+            ("export A=1; parallel '[ {} ] || A=2; echo $A' ::: 1", "add `--env A`"),
+            ("seq 2 | parallel --share . 'echo {} >>all' || [ -e all ] || exit 255", "redirect"),
+            ("mkdir bin; :>bin/activate; parallel '. bin/activate; a' ::: 1", "activate it before"),
             // The tasks' `PATH` lacks `/usr/sbin`.
             ("seq 1000 | PATH=/usr/sbin:/usr/bin parallel chroot", "`--tool chroot`"),
         ] {
@@ -70,6 +84,8 @@ pub(crate) fn what_cannot_work_on_a_cluster_is_said_once_with_its_cure() {
         }
         let mut piped = user.allhands(&["run", "allhands", "parallel", "echo"]);
         assert_refused(&mut piped, "name that after `::::`");
+        let mut piped = script(&user, r#""$ALLHANDS" run allhands parallel echo :::: <(seq 2)"#);
+        assert_refused(&mut piped, "put the values into a file");
     });
 }
 

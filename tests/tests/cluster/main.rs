@@ -155,6 +155,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         saves::evening_of_five_jobs_arrives_in_one_project,
         saves::program_never_starts_from_a_torn_file_or_from_two_epochs,
         lines::commands_get_their_files_functions_and_tools_and_failed_ones_return_theirs,
+        lines::command_returns_the_files_beside_a_link_and_those_written_after_its_shell,
         lines::command_sees_the_folder_as_of_its_line,
         lines::what_cannot_work_on_a_cluster_is_said_once_with_its_cure,
         lines::command_runs_again_if_its_file_is_missing,

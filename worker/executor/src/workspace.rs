@@ -61,9 +61,9 @@ use allhands_os::observe::{self, Call, PATH_BYTES_MAX, unobserved};
 use allhands_os::{hex, view};
 use allhands_store::tree::under_root;
 use allhands_variables::{
-    ALLHANDS_DRIVER, ALLHANDS_FILES_TREE, ALLHANDS_FILES_TREE_COPY, ALLHANDS_FOLDER_TIME,
-    ALLHANDS_MOUNT_HOLDER, ALLHANDS_OUTPUT_PATHS, ALLHANDS_RELOCATES, ALLHANDS_SHARED_PATHS,
-    ALLHANDS_UMASK, ALLHANDS_VIEW, ALLHANDS_WORKSPACE,
+    ALLHANDS_COMMANDS, ALLHANDS_DRIVER, ALLHANDS_FILES_TREE, ALLHANDS_FILES_TREE_COPY,
+    ALLHANDS_FOLDER_TIME, ALLHANDS_MOUNT_HOLDER, ALLHANDS_OUTPUT_PATHS, ALLHANDS_RELOCATES,
+    ALLHANDS_SHARED_PATHS, ALLHANDS_UMASK, ALLHANDS_VIEW, ALLHANDS_WORKSPACE,
 };
 use rustix::fs::Mode;
 
@@ -119,6 +119,8 @@ struct Layout {
     bytecode_prefix: Option<PathBuf>,
     /// Whether the task is a [whole program](allhands_common::wire::driver).
     is_driver: bool,
+    /// Whether its tasks are the shell commands of `allhands parallel`.
+    runs_commands: bool,
 }
 
 /// Something that the program should be told once.
@@ -190,6 +192,7 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         inputs,
         shared,
         is_driver: std::env::var_os(ALLHANDS_DRIVER).is_some(),
+        runs_commands: std::env::var_os(ALLHANDS_COMMANDS).is_some(),
         folder,
         outputs,
         relocation_reason,
@@ -301,18 +304,28 @@ pub fn note_command_without_inputs() {
     }
 }
 
-/// The files that the running task has written so far, and that will be sent to its program.
+/// What the running task has written so far.
+#[derive(Debug, Default)]
+pub struct WrittenFiles {
+    /// The files that will be sent to its program.
+    pub sent: Vec<PathBuf>,
+    /// Links, pipes and sockets, which cannot be sent.
+    pub special: Vec<PathBuf>,
+}
+
+/// Lists the [`WrittenFiles`].
 ///
 /// # Errors
 /// The outputs cannot be listed.
-pub fn written_files() -> io::Result<Vec<PathBuf>> {
+pub fn written_files() -> io::Result<WrittenFiles> {
     let Some(Workspace { layout, outputs: Some(outputs), updates, .. }) = current() else {
-        return Ok(Vec::new());
+        return Ok(WrittenFiles::default());
     };
-    let Some(root) = &layout.root else { return Ok(Vec::new()) };
+    let Some(root) = &layout.root else { return Ok(WrittenFiles::default()) };
     unobserved(|| {
-        let changed = lock(outputs).changed_so_far(layout, updates)?;
-        Ok(changed.into_keys().filter(|path| under_root(root, path).is_file()).collect())
+        let (changed, special) = lock(outputs).changed_so_far(layout, updates)?;
+        let sent = changed.into_keys().filter(|path| under_root(root, path).is_file()).collect();
+        Ok(WrittenFiles { sent, special })
     })
 }
 

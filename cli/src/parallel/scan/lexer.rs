@@ -16,6 +16,9 @@ pub(crate) enum Item {
     /// Arithmetic sets a variable.
     Set(String),
     Function(Vec<u8>),
+    /// What comes before the matching [`Self::End`] may be skipped, or runs in a subshell.
+    Begin,
+    End,
 }
 
 /// A command without the keywords before it. `for`, `case` and `[[` are commands, too.
@@ -111,6 +114,9 @@ impl<'a> Lexer<'a> {
     pub(super) fn list(&mut self, is_in_parentheses: bool) {
         let mut command = Simple::default();
         let mut open_cases = 0_usize;
+        // Whether an `&&` or `||` has come since the last `;` or newline.
+        let mut is_in_chain = false;
+        self.items.push(Item::Begin);
         while let Some(byte) = self.skip_blanks() {
             if self.redirection(&mut command) {
                 continue;
@@ -119,20 +125,36 @@ impl<'a> Lexer<'a> {
                 b'#' => _ = self.take_while(|byte| byte != b'\n'),
                 b'\n' => {
                     self.newline();
+                    // A chain goes on in the next line if this one ends with its operator.
+                    let ends_chain = !command.words.is_empty() && mem::take(&mut is_in_chain);
                     self.finish(&mut command);
+                    self.items.extend(ends_chain.then_some(Item::End));
+                }
+                b'&' | b'|' if self.eat(b"&&") || self.eat(b"||") => {
+                    self.finish(&mut command);
+                    // In `a && X=1 && b $X`, the assignment is certain.
+                    match (mem::replace(&mut is_in_chain, true), byte) {
+                        (false, _) => self.items.push(Item::Begin),
+                        (true, b'|') => self.items.extend([Item::End, Item::Begin]),
+                        (true, _) => {}
+                    }
                 }
                 b';' if open_cases > 0
                     && (self.eat(b";;&") || self.eat(b";;") || self.eat(b";&")) =>
                 {
                     self.finish(&mut command);
+                    self.items.extend(mem::take(&mut is_in_chain).then_some(Item::End));
+                    self.items.push(Item::End);
                     open_cases -= usize::from(!self.patterns());
                 }
                 b';' | b'|' | b'&' | b')' => {
                     self.at += 1;
                     self.finish(&mut command);
                     if byte == b')' && is_in_parentheses {
-                        return;
+                        break;
                     }
+                    let ends_chain = byte != b'|' && mem::take(&mut is_in_chain);
+                    self.items.extend(ends_chain.then_some(Item::End));
                 }
                 b'(' => self.parenthesis(&mut command),
                 _ => {
@@ -146,14 +168,21 @@ impl<'a> Lexer<'a> {
             }
         }
         self.finish(&mut command);
+        self.items.extend(is_in_chain.then_some(Item::End));
+        self.items.push(Item::End);
     }
 
     fn first_word(&mut self, word: Word, command: &mut Simple, open_cases: &mut usize) {
         match word.text.as_slice() {
-            b"if" | b"then" | b"elif" | b"else" | b"fi" | b"while" | b"until" | b"do" | b"done"
-            | b"!" | b"{" | b"}" => {}
+            b"if" | b"while" | b"until" | b"!" => {}
+            b"then" | b"do" | b"{" => self.items.push(Item::Begin),
+            b"else" => self.items.extend([Item::End, Item::Begin]),
+            b"elif" | b"fi" | b"done" | b"}" => self.items.push(Item::End),
             b"time" if self.skip_blanks() != Some(b'-') => {}
-            b"esac" => *open_cases = open_cases.saturating_sub(1),
+            b"esac" => {
+                *open_cases = open_cases.saturating_sub(1);
+                self.items.push(Item::End);
+            }
             b"function" => {
                 self.skip_blanks();
                 let name = self.word();
@@ -199,6 +228,7 @@ impl<'a> Lexer<'a> {
                 b')' => {
                     self.at += 1;
                     self.finish(&mut command);
+                    self.items.push(Item::Begin);
                     return true;
                 }
                 _ if is_word_end(byte) => self.at += 1,

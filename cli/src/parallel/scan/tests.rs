@@ -1,3 +1,5 @@
+use std::ffi::OsStr;
+
 use super::*;
 
 fn check(cases: &[(&str, &str)], list: impl Fn(Scan) -> Vec<OsString>) {
@@ -23,7 +25,9 @@ fn commands_are_found_in_command_position() {
         ("/usr/bin/time -f %e a; time -p b", "/usr/bin/time a b"),
         ("command -v a; which b; command c; type d", "which c"),
         ("bash -euo pipefail -c 'a | b' x; sh -c \"c $X; $Y\"", "bash a b sh c"),
-        ("$A x; ~/b; c*; {} x; ./{1}; \"{}\"; 'd e'; \\f", "d e f"),
+        ("$A x; $A/b; ~me/b; c*; {} x; ./{1}; \"{}\"; 'd e'; \\f", "d e f"),
+        ("~/a; $HOME/b; \"${HOME}/c\"; $PWD/d; x$HOME/e", "~/a ~/b ~/c ./d"),
+        ("eval 'a | b' x; find . -exec c {} \\; -execdir nice d {} +", "a b find c nice d"),
         ("echo a; cd b # ; c\nprintf 'd; e'", ""),
         ("cat <<E\nnot $(a)\nE\nb <<-'E'\n$(c)\n\tE\nd", "a cat b d"),
         ("f() { a; }; function g { b; }; f; g", "a b"),
@@ -47,6 +51,10 @@ fn variables_count_unless_assigned_first() {
         ("a $A \"${B:-$C}\" '$D' \\$E ${#F} $1 $$ $? $A", "A B C F"),
         ("A=1; a $A; B=$B:x; C=1 a $C", "B C"),
         ("for A in x; do read -r B; local C D=1; a $A $B $C $D; done", ""),
+        ("A=1 a; [ x ] && B=1; (C=1); D=1 || a; a $A $B $C $D", "A B C"),
+        ("if a; then A=1; a $A; B=1; else a $B; fi; while a; do C=1; done; a $C", "B C"),
+        ("a && A=1 &&\n a $A\n a && B=1 || a $B", "B"),
+        ("A=1; case x in a) B=1;; b) a $A $B; C=1; esac; a $A $C", "B C"),
         ("export A B=1; a $A $B", "A"),
         ("A=1 sh -c 'B=1; a $A $B $C'; a $B", "C B"),
         ("a $((A + 0x1f)); ((B = 1)); a $B", "A"),
@@ -61,6 +69,7 @@ fn appended_files_are_found() {
         ("x >>a 2>> 'b' &>>c > d", "a b c"),
         ("x | tee -a a b | tee c | tee --append d", "a b d"),
         ("x >> /dev/null >> {}.log >> \"$A\" '>> b'", ""),
+        ("x >> a; cd p && x >> b >> /c >> ~/d", "a /c ~/d"),
         ("sh -c 'x >> a'; { x; } >> b", "a b"),
     ];
     check(&cases, |scan| scan.appended);

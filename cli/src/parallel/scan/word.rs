@@ -14,6 +14,8 @@ pub(crate) struct Word {
     /// What the command receives, without the quotes.
     pub(crate) text: Vec<u8>,
     pub(crate) is_quoted: bool,
+    /// `~` or `.`, if the text begins with an expansion that stands for that directory.
+    pub(crate) directory: Option<u8>,
     /// The offsets in the whole text of those placeholders that are outside quotes, or in quotes
     /// that hold one word.
     pub(crate) placeholders: Vec<(usize, Quotes)>,
@@ -27,9 +29,16 @@ pub(crate) enum Quotes {
 }
 
 impl Word {
-    /// The text, unless it depends on an expansion or may be a replacement string.
-    pub(crate) fn literal(&self) -> Option<&[u8]> {
-        if is_literal(&self.text) { Some(&self.text) } else { None }
+    /// The text, unless it depends on an expansion or may be a replacement string. `$HOME/a` gives
+    /// `~/a`, and `$PWD/a` gives `./a`.
+    pub(crate) fn path(&self) -> Option<Vec<u8>> {
+        let path = match (self.directory, &self.text[..]) {
+            (Some(directory), [EXPANSION, rest @ ..]) if rest.starts_with(b"/") => {
+                [&[directory], rest].concat()
+            }
+            _ => self.text.clone(),
+        };
+        is_literal(&path).then_some(path)
     }
 
     /// The part after the last slash, if that is literal.
@@ -100,7 +109,10 @@ impl Lexer<'_> {
                 b'`' => self.backticks(&mut word),
                 b'*' | b'?' => word.text.extend([EXPANSION, byte]),
                 b']' if word.text.contains(&b'[') => word.text.extend([EXPANSION, byte]),
-                b'~' if word.text.is_empty() => word.text.push(EXPANSION),
+                b'~' if word.text.is_empty() => {
+                    word.directory = Some(byte);
+                    word.text.push(EXPANSION);
+                }
                 _ => self.push(&mut word, byte, Quotes::None),
             }
         }
@@ -165,6 +177,7 @@ impl Lexer<'_> {
     }
 
     fn dollar(&mut self, word: &mut Word) {
+        let start = self.at;
         if self.eat(b"((") {
             self.nested(Self::arithmetic);
         } else if self.eat(b"(") {
@@ -180,6 +193,11 @@ impl Lexer<'_> {
             self.at += 1;
         } else if !self.variable() {
             return word.text.push(b'$');
+        }
+        match &self.text[start..self.at] {
+            b"HOME" | b"{HOME}" if word.text.is_empty() => word.directory = Some(b'~'),
+            b"PWD" | b"{PWD}" | b"(pwd)" if word.text.is_empty() => word.directory = Some(b'.'),
+            _ => {}
         }
         word.text.push(EXPANSION);
     }

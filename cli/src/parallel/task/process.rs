@@ -18,6 +18,7 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 
 use super::capture::Capture;
+use super::leftovers::{Leftovers, Look};
 use crate::process_group::GroupKiller;
 
 /// The time between SIGTERM and SIGKILL. A cancelled task must return within a second.
@@ -41,6 +42,13 @@ pub(in crate::parallel) enum End {
 }
 
 impl End {
+    fn of(status: ExitStatus) -> Self {
+        match (status.code(), status.signal()) {
+            (Some(code), _) => Self::Exited(code),
+            (None, signal) => Self::Killed { signal: signal.unwrap_or_default() },
+        }
+    }
+
     pub(in crate::parallel) fn is_success(self) -> bool {
         self == Self::Exited(0)
     }
@@ -53,6 +61,12 @@ impl End {
             Self::TimedOut | Self::Cancelled => (-1, Signal::TERM.as_raw()),
         }
     }
+}
+
+pub(super) struct Try {
+    pub(super) end: End,
+    /// The name of a process that the command has left running.
+    pub(super) leftover: Option<String>,
 }
 
 struct Running<'a, 'b> {
@@ -70,7 +84,7 @@ pub(super) fn run(
     command: &mut Command,
     timeout: Option<Duration>,
     captures: &mut [Capture<'_>; 2],
-) -> anyhow::Result<End> {
+) -> anyhow::Result<Try> {
     let killer = group_killer().context("cannot start /bin/sh")?;
     command.process_group(0).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| {
@@ -104,23 +118,31 @@ fn group_killer() -> io::Result<&'static GroupKiller> {
 }
 
 impl Running<'_, '_> {
-    fn supervise(&mut self, timeout: Option<Duration>) -> anyhow::Result<End> {
+    fn supervise(&mut self, timeout: Option<Duration>) -> anyhow::Result<Try> {
         let cancelled = allhands::context().cancelled();
-        let end = loop {
+        let mut leftovers: Option<Leftovers> = None;
+        let ended = loop {
             let left = timeout.map(|timeout| timeout.saturating_sub(self.begun.elapsed()));
-            if let Some(status) = self.step(left.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL))? {
-                break match (status.code(), status.signal()) {
-                    (Some(code), _) => End::Exited(code),
-                    (None, signal) => End::Killed { signal: signal.unwrap_or_default() },
-                };
+            let pause = leftovers.as_ref().map_or(CHECK_INTERVAL, Leftovers::pause);
+            if let Some(status) = self.step(left.unwrap_or(pause).min(pause))? {
+                // From now on, the descriptor would always be ready.
+                self.pidfd = None;
+                let group = Pid::from_child(&self.child);
+                let end = End::of(status);
+                match leftovers.get_or_insert_with(|| Leftovers::of(group)).look() {
+                    Look::Gone => break Try { end, leftover: None },
+                    Look::Resting { name } => break Try { end, leftover: Some(name) },
+                    Look::Busy => {}
+                }
             }
             if cancelled.is_set() || left == Some(Duration::ZERO) {
                 self.terminate()?;
-                break if cancelled.is_set() { End::Cancelled } else { End::TimedOut };
+                let end = if cancelled.is_set() { End::Cancelled } else { End::TimedOut };
+                break Try { end, leftover: None };
             }
         };
         self.drain()?;
-        Ok(end)
+        Ok(ended)
     }
 
     /// Waits up to `longest` for output or the end, and takes what has come.

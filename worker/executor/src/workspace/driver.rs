@@ -41,7 +41,7 @@ pub fn changed_paths() -> io::Result<Vec<ChangedPath>> {
     let outputs = outputs.map(|it| lock(it).changed_so_far(layout, &workspace.updates));
     let strays = lock(&workspace.stray_scanner).all_strays(layout, root);
     let strays = strays.into_iter().map(|path| (path, Circumstances::default()));
-    let all = outputs.transpose()?.into_iter().flatten().chain(strays);
+    let all = outputs.transpose()?.into_iter().flat_map(|(changed, _)| changed).chain(strays);
     let all = all.filter(|(path, _)| !path.iter().any(|name| name == ORIGINALS_DIRECTORY));
     Ok(all.filter_map(|(path, circumstances)| examine(layout, root, path, circumstances)).collect())
 }

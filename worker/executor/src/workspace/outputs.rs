@@ -76,15 +76,17 @@ impl OutputTracker {
         inheritance.hand_over(layout, changed, task, calls, is_native)
     }
 
-    /// What the running task has changed.
+    /// What the running task has changed, and the links, pipes and sockets that it has made.
     pub(super) fn changed_so_far(
         &mut self,
         layout: &Layout,
         updates: &Updates,
-    ) -> io::Result<ChangedPaths> {
+    ) -> io::Result<(ChangedPaths, Vec<PathBuf>)> {
         let changes = self.baseline.changes(layout)?;
-        let changed = |inheritance| self.changed_paths(layout, updates, inheritance, &changes);
-        Ok(self.inheritance.as_ref().map(changed).unwrap_or_default())
+        let Some(inheritance) = &self.inheritance else { return Ok(Default::default()) };
+        let special = changes.written.iter().filter(|(_, stat)| is_special(stat));
+        let special = special.map(|(path, _)| path.clone()).collect();
+        Ok((self.changed_paths(layout, updates, inheritance, &changes), special))
     }
 
     /// The changes that others get.
@@ -115,7 +117,7 @@ impl OutputTracker {
         let removed = changes.removed.keys().map(|path| (path.clone(), as_found(path)));
         let mut changed: ChangedPaths =
             changes.written.iter().map(describe).chain(removed).collect();
-        if layout.is_driver {
+        if layout.is_driver || layout.runs_commands {
             leave_out_special_files(&mut changed, changes);
         }
         let databases = changed.iter().filter_map(|(path, circumstances)| {
@@ -270,10 +272,13 @@ impl OutputTracker {
     }
 }
 
-/// A link, a pipe or a socket would fail the task, and so cost a whole program all its files.
+fn is_special(stat: &Metadata) -> bool {
+    !stat.is_file() && !stat.is_dir()
+}
+
+/// A link, a pipe or a socket would fail the task, and so cost a program or command all its files.
 fn leave_out_special_files(changed: &mut ChangedPaths, changes: &Changes) {
-    let is_special =
-        |path: &Path| changes.written.get(path).is_some_and(|it| !it.is_file() && !it.is_dir());
+    let is_special = |path: &Path| changes.written.get(path).is_some_and(is_special);
     changed.retain(|path, circumstances| {
         circumstances.is_behind_link = path.ancestors().skip(1).any(is_special);
         circumstances.is_behind_link || !is_special(path)
