@@ -116,7 +116,7 @@ fn only_burstable_machines_are_throttled_to_their_price() {
     let laptop = Laptop::new();
     let types = "--type t4g.small,trn1.2xlarge,t1.micro,t3a.large --coordinator-type t2.small";
     let (code, _, stderr) =
-        run(&mut laptop.command(&format!("up --cloud aws --workers 3 {types} --dry-run")));
+        run(&mut laptop.command(&format!("up --cloud aws --workers 3 --spot {types} --dry-run")));
     assert_eq!(code, Some(0), "{stderr}");
     let warned = stderr.lines().filter_map(|line| line.strip_prefix("warning: a busy "));
     let warned: Vec<_> = warned.filter_map(|rest| rest.split(' ').next()).collect();
