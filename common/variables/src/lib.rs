@@ -1,4 +1,4 @@
-//! The names of all environment variables of allhands, also those that only Python or a script uses.
+//! The names of all our environment variables, also those that only Python or a script uses.
 //!
 //! A released name never changes: stored jobs and built programs have it. Prefer a typed message
 //! for new data.
@@ -111,8 +111,7 @@ table! {
         ///
         /// Default: `false`
         ALLHANDS_INHERIT_ENV,
-        /// the name that the new worker must have. `allhands scale` sets it for the command that
-        /// starts a worker
+        /// the new worker's name, which `allhands scale` gives the command that starts it
         ALLHANDS_WORKER_NAME,
     }
 
