@@ -12,6 +12,7 @@ mod process;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{LazyLock, OnceLock};
@@ -31,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use super::line;
 use super::scan::scan;
 use crate::invocation::Invocation;
+use crate::tools::lookup;
 use crate::{orphans, tools};
 pub(super) use capture::{Output, write_tagged};
 pub(super) use process::End;
@@ -222,7 +224,11 @@ fn run_command(text: &[u8], number: &[u8], tag: Option<&[u8]>) -> anyhow::Result
 
 fn shell_command(instructions: &Instructions, text: &[u8], number: &[u8]) -> Command {
     let variables = VARIABLES.get().into_iter().flatten();
-    let mut command = Command::new(&instructions.shell);
+    // To search another PATH than ours, std would fork this whole process instead of spawning.
+    let search_path = VARIABLES.get().and_then(|all| all.get(OsStr::new("PATH")));
+    let shell = search_path.and_then(|list| lookup::find_in(list, &instructions.shell));
+    let mut command = Command::new(shell.map_or_else(|| instructions.shell.clone(), Into::into));
+    command.arg0(&instructions.shell);
     command.arg("-c").arg(OsStr::from_bytes(text)).env_clear().envs(variables);
     for (name, value) in &instructions.variables {
         match value {

@@ -92,7 +92,7 @@ pub(crate) fn find(name: &OsStr) -> Option<PathBuf> {
     is_executable(&path).then_some(path)
 }
 
-pub(super) fn find_in(search_path: &OsStr, name: &OsStr) -> Option<PathBuf> {
+pub(crate) fn find_in(search_path: &OsStr, name: &OsStr) -> Option<PathBuf> {
     if is_path(name) {
         return is_executable(name.as_ref()).then(|| name.into());
     }
