@@ -145,7 +145,8 @@ impl From<TaskError> for Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{function}` is not in the executable (it is part of a plugin, an extension module or a \
-     notebook cell), so other processes cannot find it: move it into the program"
+     notebook cell), so other processes cannot find it: move it into a program that has \
+     #[allhands::main], or run it in this process with `n_jobs(1)`"
 )]
 pub struct NotInExecutable {
     /// The function's path.

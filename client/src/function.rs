@@ -6,6 +6,7 @@
 //! types `A` and `K`.
 
 pub(crate) mod call;
+pub(crate) mod checks;
 pub(crate) mod delayed;
 pub(crate) mod entry;
 pub(crate) mod into_arg;
@@ -153,8 +154,8 @@ pub struct BadArgument {
 #[diagnostic::on_unimplemented(
     message = "a task cannot return `{Self}`",
     label = "not a serde type",
-    note = "a task's result must implement `serde::Serialize` and `serde::Deserialize`, and must \
-         not borrow",
+    note = "derive `serde::Serialize` and `serde::Deserialize`, or enable the feature `serde` of \
+         the type's crate. A result must not borrow",
     note = "for an error type without serde return `Result<T, allhands::Failure>` or `anyhow::Result<T>` \
             (`?` converts), or implement `allhands::OpaqueError` for it with \
             `fn into_failure(self) -> allhands::Failure {{ self.into() }}`"

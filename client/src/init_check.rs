@@ -13,6 +13,7 @@ use allhands_session::libraries;
 use allhands_session::program::SCRIPT;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::function::entry::is_in_shared_library;
 
 /// The paths of this binary's `#[allhands::test]` functions.
 #[linkme::distributed_slice]
@@ -47,7 +48,12 @@ pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
     }
     let by_a_test = || TESTS.first().map(|path| test_arguments(path));
     let arguments = EXECUTOR_ARGUMENTS.get().cloned().or_else(by_a_test);
-    let arguments = arguments.ok_or_else(|| Error::new(ErrorKind::NotInitialised))?;
+    let Some(arguments) = arguments else {
+        return Err(Error::new(match is_in_shared_library() {
+            true => ErrorKind::InSharedLibrary,
+            false => ErrorKind::NotInitialised,
+        }));
+    };
     if SCRIPT.get().is_none() {
         libraries::record_loaded();
         command_line::set(&arguments);

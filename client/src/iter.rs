@@ -42,6 +42,7 @@ mod item;
 mod lengths;
 mod pieces;
 mod progress;
+mod rayon_only;
 mod reduce;
 mod run;
 mod search;
@@ -51,6 +52,7 @@ mod stream;
 use std::borrow::Borrow;
 use std::fmt;
 
+pub use self::adapters::SerdeSource;
 pub use self::chain::{Chain, Indexed};
 pub use self::closure::Closure;
 use self::closure::PackedClosure;
@@ -58,7 +60,9 @@ pub use self::collect::FromDistIterator;
 pub use self::fallible::Try;
 pub use self::item::{ByMutable, Item, Owned, Returnable};
 use self::lengths::LengthLimits;
-pub use self::source::{DistBridge, DistSlice, DistString, IntoDistIterator};
+#[doc(hidden)]
+pub use self::source::derive_serde_or_use_borrowed_or_dist_chunks_mut;
+pub use self::source::{DistBridge, DistSlice, DistString, IntoDistIterator, LoopOver, SerdeItems};
 pub use self::stream::{IntoIter, IntoStream};
 pub use crate::capture;
 pub use crate::function::items::{ByReference, ByValue, Lend};

@@ -89,9 +89,10 @@ pub use execution::{
     wait, wait_timeout,
 };
 pub use failure::{Failure, OpaqueError};
+pub use function::checks::SerdeArguments;
 pub use function::delayed::{Delayed, call, delayed};
 pub use function::into_arg::IntoArg;
-pub use function::items::{Borrowed, borrowed};
+pub use function::items::{Borrowed, Capturable, SerdeReference, borrowed};
 pub use function::predicate::{Recurs, RetryWhen};
 pub use function::{Arg, CapturesNothing, Ret};
 pub use job::{Detached, Job, JobBatch, Results};
@@ -193,6 +194,7 @@ pub mod __private {
     pub use crate::entry_point::{Known, Returned, Unknown, enter_main, enter_test};
     pub use crate::execution::Fallible;
     pub use crate::function::call::{CallOptions, CallResources, TaskResources};
+    pub use crate::function::checks::{Checked, Passed};
     pub use crate::function::delayed::{Parts, parts, task_call};
     pub use crate::function::entry::{
         BeginFn, Begins, CallFn, CallFuture, CallStatus, Entry, Marker, Stays, judge_of_output,
@@ -205,6 +207,8 @@ pub mod __private {
     pub use allhands_common::policy::{Backoff, EqualCalls};
     pub use allhands_macros::capture_in;
     pub use linkme;
+    pub use serde::Serialize;
+    pub use serde::de::DeserializeOwned;
     pub use std::borrow::Cow;
 
     pub mod captures {

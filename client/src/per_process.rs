@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
 use crate::function::entry::Entry;
 use crate::function::items::{WrapperOf, wrapper_entry};
-use crate::function::{Arg, NoCapture, Value};
+use crate::function::{NoCapture, Value};
 use crate::payload::{Codec, canonical, encode};
 
 type Id = [u8; 16];
@@ -76,7 +76,7 @@ thread_local! {
     static BUILDER: Cell<Option<Box<dyn Any>>> = const { Cell::new(None) };
 }
 
-impl<T: Send + Sync + 'static, A: Arg + Clone> PerProcess<T, A> {
+impl<T: Send + Sync + 'static, A: Clone + 'static> PerProcess<T, A> {
     /// Describes the value `build(arguments)`, without building it. For several arguments, pass a
     /// tuple.
     ///

@@ -60,7 +60,12 @@ impl Capture {
         let Self { library, variables, closure } = self;
         let ExprClosure { or1_token, inputs, output, body, .. } = closure;
         let private = quote!(#library::__private::captures);
-        let values = variables.iter().map(|variable| &variable.value);
+        // An error about a variable points at its name.
+        let listed = variables.iter().map(|Variable { name, value }| {
+            let capture =
+                Ident::new("variable_to_capture", Span::mixed_site().located_at(name.span()));
+            quote_spanned!(capture.span()=> #capture((&&&#private::Variable(&(#value))).listed()))
+        });
         let names =
             variables.iter().fold(quote!(()), |all, Variable { name, .. }| quote!((#all, #name)));
         let arguments: Vec<Ident> = (0..inputs.len())
@@ -76,7 +81,14 @@ impl Capture {
         quote_spanned!(Span::mixed_site()=> {
             let captures = {
                 use #private::{ListCopy as _, ListOther as _, ListReference as _};
-                #private::List::EMPTY #(.and((&&&#private::Variable(&(#values))).listed()))* .encode()
+                // An error names this function, where it would name one of the library's own.
+                #[allow(dead_code)]
+                fn variable_to_capture<'v, V, T: #library::Capturable<T> + ?Sized>(
+                    listed: #private::List<V, &'v T>,
+                ) -> #private::List<V, T::Then<&'v T>, T::Then<V>> {
+                    listed.checked()
+                }
+                #private::List::EMPTY #(.and(#listed))* .encode()
             };
             move |#(#arguments #types),*| captures.call((#(#arguments,)*), #inner)
         })

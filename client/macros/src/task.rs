@@ -132,11 +132,12 @@ impl TaskGenerator<'_> {
         }
         let called = self.callee();
         let types = self.parameters.iter().map(|parameter| self.owned_type(parameter));
+        let types = self.checked(quote!((#(#types,)*)));
         quote_spanned! {name.span()=> {
             fn begin() -> ::core::option::Option<#private::BeginFn> {
                 #[allow(unused_imports)]
                 use #private::Stays as _;
-                #private::Begins::<_, (#(#types,)*), _>::of(&#called).begin()
+                #private::Begins::<_, #types, _>::of(&#called).begin()
             }
             ::core::option::Option::Some(begin)
         }}
@@ -190,19 +191,31 @@ impl TaskGenerator<'_> {
         let names: Vec<&Ident> = self.parameters.iter().map(|parameter| &parameter.name).collect();
         let types: Vec<Tokens> =
             self.parameters.iter().map(|parameter| self.owned_type(parameter)).collect();
+        let tuple = self.checked(quote!((#(#types,)*)));
+        let types: Vec<Tokens> = types.into_iter().map(|ty| self.checked(ty)).collect();
+        let is_result = signature::is_result(output);
+        let output = self.checked(quote!(#output));
         // The kind of result (the parameter of `Ret`) is normally inferred through an extra type
         // parameter. Users call a generic task with a turbofish, which an extra parameter would
         // break, so a generic task's kind is always `Value`.
         let mut generics = self.generics.clone();
-        let kind = if self.is_generic() {
-            quote!(#krate::Value)
+        let (kind, mut value) = if self.is_generic() {
+            // A missing bound is reported where the types are checked, and not here again. The
+            // binder defers that check for a type that is not generic.
+            let bounds = &mut generics.make_where_clause().predicates;
+            bounds.push(syn::parse_quote!(for<'__any> #tuple: #krate::Args));
+            bounds.push(syn::parse_quote!(for<'__any> #output: #krate::Ret<#krate::Value>));
+            (quote!(#krate::Value), quote!(<#output as #krate::Ret<#krate::Value>>::Value))
         } else {
+            // A bound cannot mention the `Value` of a checked type, so that gets a name.
             generics.params.push(syn::parse_quote!(__Kind));
-            let bound = syn::parse_quote!(#output: #krate::Ret<__Kind>);
+            generics
+                .params
+                .push(syn::parse_quote!(__Value: #private::Serialize + #private::DeserializeOwned));
+            let bound = syn::parse_quote!(#output: #krate::Ret<__Kind, Value = __Value>);
             generics.make_where_clause().predicates.push(bound);
-            quote!(__Kind)
+            (quote!(__Kind), quote!(__Value))
         };
-        let mut value = quote!(<#output as #krate::Ret<#kind>>::Value);
         let recurrent = self.attribute.recurrent.then(|| quote!(.recurrent()));
         if recurrent.is_some() {
             let bound = syn::parse_quote!(#value: #krate::Recurs);
@@ -220,7 +233,7 @@ impl TaskGenerator<'_> {
             format!("Submits the call `{name}(..)`; the `Execution` gives its result.");
         let doc_call = format!("Submits the call `{name}(..)`, and waits for its value.");
         let mut call_generics = generics.clone();
-        let (called_value, wait) = if signature::is_result(output) {
+        let (called_value, wait) = if is_result {
             let bound = syn::parse_quote!(#value: #private::Fallible);
             call_generics.make_where_clause().predicates.push(bound);
             (quote!(<#value as #private::Fallible>::Ok), quote!(#private::Fallible::wait))
@@ -229,7 +242,7 @@ impl TaskGenerator<'_> {
         };
         let call_bounds = &call_generics.where_clause;
         let call = quote! {
-            #private::task_call::<#name, _, (#(#types,)*), #kind_of_call, _>(
+            #private::task_call::<#name, _, #tuple, #kind_of_call, _>(
                 #called #turbofish,
                 (#(#names,)*),
             ) #recurrent
@@ -277,12 +290,14 @@ impl TaskGenerator<'_> {
         let bounds = &generics.where_clause;
         let parameters = self.parameters.iter().map(|parameter| {
             let ty = self.owned_type(parameter);
-            quote_spanned!(parameter.ty.span()=> argument::<#ty>();)
+            quote_spanned!(parameter.ty.span()=> parameter_of_task::<#ty>();)
         });
         let kind = if self.is_generic() { quote!(#krate::Value) } else { quote!(_) };
-        let mut result = quote_spanned!(output.span()=> result::<#output, #kind>(););
+        let mut result = quote_spanned!(output.span()=> result_of_task::<#output, #kind>(););
         if self.attribute.recurrent && !self.is_generic() {
-            result.extend(quote_spanned!(output.span()=> recurs::<#output, #kind>();));
+            result.extend(
+                quote_spanned!(output.span()=> result_of_recurrent_task::<#output, #kind>();),
+            );
         }
         let is_cached = self.attribute.cache.is_some() && !self.is_generic();
         let handle = is_cached.then(|| {
@@ -300,18 +315,29 @@ impl TaskGenerator<'_> {
                 };
             }
         });
+        let checks = quote!(#(#parameters)* #result);
+        let checks = match self.is_generic() {
+            true => quote!(fn __allhands_check #generics() #bounds { #checks }),
+            false => quote!(const __ALLHANDS_CHECK: bool = { #checks true };),
+        };
         quote! {
             #handle
 
             #[allow(dead_code)]
-            fn __allhands_check #generics() #bounds {
-                fn argument<T: #krate::Arg>() {}
-                fn result<R: #krate::Ret<K>, K>() {}
-                fn recurs<R: #krate::Ret<K, Value: #krate::Recurs>, K>() {}
-                #(#parameters)*
-                #result
-            }
+            const fn parameter_of_task<T: #krate::Arg>() {}
+            const fn result_of_task<R: #krate::Ret<K>, K>() {}
+            #[allow(dead_code)]
+            const fn result_of_recurrent_task<R: #krate::Ret<K, Value: #krate::Recurs>, K>() {}
+
+            #[allow(dead_code)]
+            #checks
         }
+    }
+
+    /// The type `ty`, about which the compiler is silent if the task's types are wrong.
+    fn checked(&self, ty: Tokens) -> Tokens {
+        let private = &self.private;
+        if self.is_generic() { ty } else { quote!(#private::Checked<#ty, __ALLHANDS_CHECK>) }
     }
 
     /// The owned type that is sent for a parameter.

@@ -13,6 +13,7 @@ use allhands_common::policy::Policy;
 use serde::de::DeserializeOwned;
 
 use crate::function::call::{Call, CallOptions, CallOverrides, CallSource, MemoryCacheSettings};
+use crate::function::checks::SerdeArguments;
 use crate::function::entry::{self, Entry, Marker, NotATask};
 use crate::function::into_arg::IntoArgs;
 use crate::function::registry::state_of;
@@ -72,14 +73,14 @@ where
 pub fn call<F, A, K, X>(f: F, args: X) -> Delayed<<F::Ret as Ret<K>>::Value>
 where
     F: Function<A> + CapturesNothing,
-    A: Args,
+    A: SerdeArguments<A>,
     F::Ret: Ret<K>,
-    X: IntoArgs<A>,
+    A::Then<X>: IntoArgs<A>,
 {
     let () = F::CHECKED;
     let entry = entry::of::<F, A, K, NotATask>(&f);
     state_of(entry).set_call_site(Location::caller());
-    Delayed::from_owned(entry, args, IntoArgs::put_all, IntoArgs::give_all)
+    Delayed::from_owned(entry, A::then(args), IntoArgs::put_all, IntoArgs::give_all)
 }
 
 /// Builds a call of a `#[task]` function. `M` is the marker type that the attribute generated.

@@ -508,6 +508,11 @@ where
     TypedEntry::<F, A, K, M>::ENTRY
 }
 
+/// Whether this code is linked into a shared library, and not into the executable.
+pub(crate) fn is_in_shared_library() -> bool {
+    ElfImage::current().is_none()
+}
+
 /// Where the executable's file segments lie in memory.
 struct ElfImage {
     /// The address of the executable's ELF header.

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::checks::check;
 use super::delayed::Delayed;
 use super::entry::{self, Entry, Marker, WrappedFunction};
 use super::registry::{Task, state_of};
@@ -23,7 +24,8 @@ use crate::payload::{ArgWriter, EncodeError};
 /// Lets a [loop](crate::iter) or calls take references. Each item is encoded directly from its
 /// reference, so nothing needs `Clone`. The function gets a reference to the task's own copy.
 ///
-/// An item may be `&T`, `&str`, `&[T]` or `&Path`, a pair of these, or a pair from `enumerate`.
+/// An item may be `&T`, `&str`, `&[T]` or `&Path`, a pair of these, or a pair from `enumerate`. The
+/// result is a [`Borrowed`].
 ///
 /// ```no_run
 /// # use allhands::prelude::*;
@@ -31,14 +33,48 @@ use crate::payload::{ArgWriter, EncodeError};
 /// let lengths: Vec<_> = borrowed(text.split(' ')).dist_bridge().map(|word| word.len()).collect()?;
 /// # Ok::<(), allhands::Error>(())
 /// ```
-pub fn borrowed<I: IntoIterator<Item: Lendable>>(items: I) -> Borrowed<I::IntoIter> {
-    Borrowed(items.into_iter())
+pub fn borrowed<I, B>(items: I) -> B
+where
+    I: IntoIterator<Item: SerdeReference<I::Item, Then<Borrowed<I::IntoIter>> = B>>,
+{
+    I::Item::then(Borrowed(items.into_iter()))
+}
+
+check! {
+    /// Holds if [`borrowed`] takes items of the type `T`.
+    #[diagnostic::on_unimplemented(
+        message = "`borrowed` cannot lend `{T}` to a task",
+        label = "its items are not shared references to serde values",
+        note = "derive `serde::Serialize` and `serde::Deserialize`, or enable the feature `serde` \
+            of the type's crate",
+        note = "it takes references such as `&str`, `&[u8]` and `&Path`, pairs of them, and pairs \
+            from `enumerate`; owned items need no `borrowed`",
+        note = "a task has only a copy, so it cannot change a `&mut` item: return the new value"
+    )]
+    SerdeReference<T>: Lendable
+}
+
+check! {
+    /// Holds if tasks can borrow a copy of a `T`: an [`Arg`], a slice of those, `str` or `Path`.
+    #[diagnostic::on_unimplemented(
+        message = "`{T}` cannot be sent to a task",
+        label = "tasks run in other processes, so serde must copy this",
+        note = "derive `serde::Serialize` and `serde::Deserialize`, or enable the feature `serde` \
+            of the type's crate. A type parameter needs the bound `allhands::Arg`",
+        note = "or let each process build its own, as for trait objects: see \
+            `allhands::PerProcess`",
+        note = "for a mapped file, write `Shared::<[u8]>::open(path)?`",
+        note = "for a lock's guard, capture what it guards: `capture!([rows = *guard] |item| …)`",
+        note = "a progress bar, a channel or an open file stays in the program: use it in \
+            `.progress(|it| bar.set_position(it.done))`, or in a `for` over the loop"
+    )]
+    Capturable<T: ?Sized>: Referent
 }
 
 /// An iterator of references, wrapped so that tasks can take them. See [`borrowed`].
 #[derive(Debug, Clone)]
 #[must_use = "call `dist_bridge` or `delayed` on it"]
-pub struct Borrowed<I>(I);
+pub struct Borrowed<I>(pub(crate) I);
 
 impl<I: Iterator<Item: Lendable>> Borrowed<I> {
     /// Builds one call of `f` for each item. Pass the calls to
@@ -52,13 +88,35 @@ impl<I: Iterator<Item: Lendable>> Borrowed<I> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     #[track_caller]
-    pub fn delayed<F, R, K>(self, f: F) -> impl Iterator<Item = Delayed<R::Value>> + use<I, F, R, K>
+    pub fn delayed<F, R, K>(self, f: F) -> ItemCalls<I, R::Value>
     where
         F: for<'a> Fn(ItemParameter<'a, Self>) -> R + CapturesNothing,
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        calls_for_items::<Self, ForwardsTo<F>, _, R, K>(self, f)
+        let entry = item_entry::<Self, ForwardsTo<F>, _, R, K>(f);
+        ItemCalls { items: self.0, entry, result: PhantomData }
+    }
+}
+
+/// The calls of [`Borrowed::delayed`]. An `impl Iterator` would repeat each error of that method.
+#[derive(Debug)]
+#[must_use = "a delayed call does nothing until it is run, by `Parallel::run` for example"]
+pub struct ItemCalls<I, R> {
+    items: I,
+    entry: &'static Entry,
+    result: PhantomData<fn() -> R>,
+}
+
+impl<I: Iterator<Item: Lendable>, R: DeserializeOwned> Iterator for ItemCalls<I, R> {
+    type Item = Delayed<R>;
+
+    fn next(&mut self) -> Option<Delayed<R>> {
+        Some(call_for_item::<Borrowed<I>, R>(self.entry, self.items.next()?))
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.items.size_hint()
     }
 }
 
@@ -68,7 +126,8 @@ impl<I: Iterator<Item: Lendable>> Borrowed<I> {
     message = "`{Self}` does not yield items for tasks",
     label = "not an iterator of owned serde values",
     note = "for references, as from `v.iter()` or `text.lines()`, write `allhands::borrowed(items)`",
-    note = "an item must implement `serde::Serialize` and `serde::Deserialize`"
+    note = "derive `serde::Serialize` and `serde::Deserialize` for the items, or enable the \
+         feature `serde` of their crate"
 )]
 pub trait Items {
     /// The type of an item in the calling program, before it is encoded.
@@ -134,15 +193,6 @@ pub(crate) type ItemParameter<'a, I> = <<I as Items>::Form as Lend>::Lent<'a>;
 pub(crate) type DecodedItem<I> = <<I as Items>::Form as Form>::Decoded;
 
 /// A type that a task can borrow: any argument, `str`, `[T]` or `Path`.
-#[diagnostic::on_unimplemented(
-    message = "a task cannot borrow `{Self}`",
-    label = "not a serde type",
-    note = "it must own its data, and implement `serde::Serialize` and `serde::Deserialize`",
-    note = "for a lock's guard, capture what it guards: `capture!([rows = *guard] |item| …)`",
-    note = "a progress bar, a channel or an open file stays in the program: use it in \
-         `.progress(|it| bar.set_position(it.done))`, or in a `for` over the loop",
-    note = "each process can build its own value: see `allhands::PerProcess`"
-)]
 pub trait Referent: Serialize + 'static {
     /// The owned type into which the task decodes its copy, such as `String` for `str`.
     type Owned: Arg + Borrow<Self>;
@@ -178,13 +228,6 @@ impl Referent for Path {
 }
 
 /// An item that [`borrowed`] takes.
-#[diagnostic::on_unimplemented(
-    message = "`borrowed` cannot lend `{Self}` to a task",
-    label = "its items are not shared references to serde values",
-    note = "it takes `&T`, `&str`, `&[T]` and `&Path`, pairs of these, and pairs from `enumerate`; \
-         owned items need no `borrowed`",
-    note = "a task has only a copy, so it cannot change a `&mut T`: return the new value"
-)]
 pub trait Lendable: Serialize {
     #[doc(hidden)]
     type Form: Form;
@@ -353,8 +396,17 @@ where
     F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
     R: Ret<K>,
 {
-    let entry = wrapper_entry::<W, DecodedItem<I>, _, R, K>(move |item| I::Form::lend(item, f));
+    let entry = item_entry::<I, W, F, R, K>(f);
     items.into_items().map(move |item| call_for_item::<I, _>(entry, item))
+}
+
+/// Returns the entry that lends an item of `I` to `f`.
+#[track_caller]
+fn item_entry<I: Items, W: Marker, F, R: Ret<K>, K>(f: F) -> &'static Entry
+where
+    F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
+{
+    wrapper_entry::<W, DecodedItem<I>, _, R, K>(move |item| I::Form::lend(item, f))
 }
 
 /// Builds the call of `entry` with one item.

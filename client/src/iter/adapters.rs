@@ -5,6 +5,19 @@ use std::marker::PhantomData;
 
 use super::chain::{Chain, Indexed, Piece, Task};
 use super::{ByValue, Closure, DistIter, IntoDistIterator, Item, Owned, Returnable};
+use crate::function::checks::check;
+
+check! {
+    /// Holds if a `T` can start a loop.
+    #[diagnostic::on_unimplemented(
+        message = "`{T}` cannot be sent to tasks as the items of a loop",
+        label = "not a range, a loop, or a collection of serde values",
+        note = "derive `serde::Serialize` and `serde::Deserialize` for the items, or enable the \
+            feature `serde` of their crate",
+        note = "for an iterator, write `items.dist_bridge()`"
+    )]
+    SerdeSource<T>: IntoDistIterator
+}
 
 impl<C: Chain> DistIter<C> {
     /// Applies `f` to each item.
@@ -96,13 +109,13 @@ impl<C: Chain> DistIter<C> {
 
     /// Pairs the items with those of `other`, until one of the two ends. If both have options,
     /// those of `self` apply.
-    pub fn zip<Z>(self, other: Z) -> DistIter<Zip<C, Z::Chain>>
+    pub fn zip<Z>(self, other: Z) -> DistIter<Zip<C, <Z::Then<Z> as IntoDistIterator>::Chain>>
     where
         C: Indexed,
-        Z: IntoDistIterator<Chain: Indexed>,
+        Z: SerdeSource<Z, Then<Z>: IntoDistIterator<Chain: Indexed>>,
     {
         let Self { source, mut plan } = self;
-        let other = other.into_dist_iter();
+        let other = Z::then(other).into_dist_iter();
         plan.closures.extend(other.plan.closures);
         plan.parallel = plan.parallel.or(other.plan.parallel);
         let zipped = DistIter { source: (source, other.source), plan };

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::closure::Handle;
 use crate::function::Arg;
-use crate::function::items::{ByReference, ByValue, Lend, Referent};
+use crate::function::items::{ByReference, ByValue, Capturable, Lend, Referent};
 use crate::overhead;
 use crate::parallel::map::{decode_context, decode_or_panic, encode_context, reuse_files};
 use crate::payload::{Codec, encode};
@@ -174,48 +174,50 @@ impl<A: Variables, B: Variables> Variables for (A, B) {
     }
 }
 
-/// Keeps serde's long message from hiding that of [`Referent`].
-#[diagnostic::on_unimplemented(message = "a variable in `capture!` cannot be sent to a task")]
-pub trait References: Serialize {}
-
-#[diagnostic::do_not_recommend]
-impl<R: Serialize> References for R {}
-
 /// The references `R` to variables of the types `V`.
+///
+/// `C` is `V` again, but has no type for a variable that has failed its check. All bounds are on
+/// `C`, so they do not repeat that error, while the closure still knows the variable's type.
 #[derive(Debug)]
-pub struct List<V, R>(R, PhantomData<V>);
+pub struct List<V, R, C = V>(R, PhantomData<(V, C)>);
 
 impl List<ByValue<()>, ()> {
     pub const EMPTY: Self = Self((), PhantomData);
 }
 
-impl<V, R> List<V, R> {
-    pub fn and<W, S>(self, next: List<W, S>) -> List<(V, W), (R, S)> {
+impl<'v, V, T: Capturable<T> + ?Sized> List<V, &'v T> {
+    pub fn checked(self) -> List<V, T::Then<&'v T>, T::Then<V>> {
+        List(T::then(self.0), PhantomData)
+    }
+}
+
+impl<V, R, C> List<V, R, C> {
+    pub fn and<W, S, D>(self, next: List<W, S, D>) -> List<(V, W), (R, S), (C, D)> {
         List((self.0, next.0), PhantomData)
     }
 
-    pub fn encode(self) -> Captures<V>
+    pub fn encode(self) -> Captures<V, C>
     where
-        V: Variables,
-        R: References,
+        C: Variables,
+        R: Serialize,
     {
-        let origin = Origin::new::<V::Decoded>(&self.0).into();
+        let origin = Origin::new::<C::Decoded>(&self.0).into();
         Captures(Handle(Rc::new(Values { origin, ..Values::default() })), PhantomData)
     }
 }
 
-/// The only value that a closure from `capture!` holds.
+/// The only value that a closure from `capture!` holds. The types are those of [`List`].
 #[derive(Debug)]
-pub struct Captures<V>(Handle, PhantomData<V>);
+pub struct Captures<V, C>(Handle, PhantomData<(V, C)>);
 
-impl<V: Variables> Clone for Captures<V> {
+impl<V, C: Variables> Clone for Captures<V, C> {
     fn clone(&self) -> Self {
-        _ = self.0.0.reencode.set(|values| Origin::new::<V::Decoded>(values.get::<V::Decoded>()));
+        _ = self.0.0.reencode.set(|values| Origin::new::<C::Decoded>(values.get::<C::Decoded>()));
         Self(self.0.clone(), PhantomData)
     }
 }
 
-impl<V> Captures<V> {
+impl<V, C> Captures<V, C> {
     #[inline]
     pub fn call<'a, A, R>(
         &'a self,
@@ -223,9 +225,10 @@ impl<V> Captures<V> {
         body: impl FnOnce(V::Lent<'a>, A) -> R + Body,
     ) -> R
     where
-        V: Variables,
+        V: Lend,
+        C: Variables<Lent<'a> = V::Lent<'a>>,
     {
-        body(V::lend(self.0.0.get()), arguments)
+        body(C::lend(self.0.0.get()), arguments)
     }
 }
 

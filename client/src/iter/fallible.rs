@@ -71,12 +71,12 @@ impl<C: Chain> DistIter<C> {
     /// # Ok::<(), anyhow::Error>(())
     /// ```
     #[track_caller]
-    pub fn try_reduce<I, T: Arg, F, R, K>(self, identity: I, op: F) -> Result<R::Value>
+    pub fn try_reduce<I, T, F, R, K>(self, identity: I, op: F) -> Result<R::Value>
     where
         C: Chain<Item = ByValue<R>>,
         I: Fn() -> T + Closure,
         F: Fn(T, T) -> R + Closure,
-        R: Try<Output = T> + Ret<K, Value: Try<Output = T> + Arg>,
+        R: Try<Output = T> + Ret<K, Value: Try<Output = T, Output: Arg> + Arg>,
     {
         let () = I::CHECKED;
         let () = F::CHECKED;

@@ -13,12 +13,47 @@ pub use self::bridge::{DistBridge, DistString};
 pub use self::slice::DistSlice;
 use super::{Chain, DistIter};
 use crate::function::Arg;
+use crate::function::checks::check;
 
 /// A source with this many items, such as the range `0..`, is meant to be endless.
 pub(super) const ENDLESS: u64 = 1 << 62;
 
-/// Starts a loop over a range of integers, a vector, an array or a slice. For any other collection
-/// or iterator, use [`dist_bridge`](DistBridge::dist_bridge).
+macro_rules! check_of_items {
+    ($(#[$attribute:meta])* $name:ident) => {
+        check! {
+            $(#[$attribute])*
+            #[diagnostic::on_unimplemented(
+                message = "`{T}` cannot be sent to a task",
+                label = "tasks run in other processes, so serde must copy this",
+                note = "derive `serde::Serialize` and `serde::Deserialize`, or enable the feature \
+                    `serde` of the type's crate. A type parameter needs the bound `allhands::Arg`",
+                note = "or send what the value is made from, such as its path or its index",
+                note = "for references, write `borrowed(items).dist_bridge()`. For `&mut` chunks \
+                    of a slice, write `slice.dist_chunks_mut(size)`",
+                note = "for a mapped file, write `Shared::<[u8]>::open(path)?`"
+            )]
+            $name<T>: Arg
+        }
+    };
+}
+
+check_of_items! {
+    /// Holds if the items `T` of a collection or an iterator are each an [`Arg`].
+    SerdeItems
+}
+
+check_of_items! {
+    /// An alias of [`SerdeItems`] whose name is a message to the user. If `into_dist_iter` is
+    /// called on a type with a lifetime, the compiler prints only the name of the failed bound.
+    #[expect(non_camel_case_types, reason = "it is read as a sentence")]
+    derive_serde_or_use_borrowed_or_dist_chunks_mut
+}
+
+/// A `DistIter<C>`, if the collection `S` can send its items `T`.
+pub type LoopOver<S, T, C> = <S as SerdeItems<T>>::Then<DistIter<C>>;
+
+/// Starts a loop over a range of integers, an array, a slice or a collection of the standard
+/// library. For any other collection or iterator, use [`dist_bridge`](DistBridge::dist_bridge).
 pub trait IntoDistIterator {
     /// The chain that consists of this source.
     type Chain: Chain;

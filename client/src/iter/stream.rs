@@ -28,7 +28,11 @@ use crate::function::Arg;
 /// }
 /// # Ok::<(), allhands::Error>(())
 /// ```
-impl<C: Chain<Item: Returnable<Owned: Arg>>> IntoIterator for DistIter<C> {
+// No attribute can reword the error of a `for`, but it shows the bound below with its comment.
+impl<C: Chain> IntoIterator for DistIter<C>
+where
+    C::Item: Returnable<Owned: Arg>, // The items must derive serde's `Serialize` and `Deserialize`.
+{
     type Item = Result<Owned<C>>;
     type IntoIter = IntoIter<C::Source, Owned<C>>;
 
@@ -39,6 +43,16 @@ impl<C: Chain<Item: Returnable<Owned: Arg>>> IntoIterator for DistIter<C> {
 }
 
 impl<C: Chain> DistIter<C> {
+    /// Yields the items in order, as a `for` over the loop does.
+    #[expect(clippy::should_implement_trait, reason = "it does, but this method has better errors")]
+    #[track_caller]
+    pub fn into_iter(self) -> IntoIter<C::Source, Owned<C>>
+    where
+        C::Item: Returnable<Owned: Arg>,
+    {
+        IntoIterator::into_iter(self)
+    }
+
     /// Like [`into_iter`](Self::into_iter), but yields each item as soon as it is ready. For its
     /// position, call [`enumerate`](Self::enumerate) first.
     #[track_caller]
@@ -80,7 +94,7 @@ impl<C: Chain> DistIter<C> {
             if items.iter().any(is_err) { Err(items) } else { Ok(items) }
         };
         let pieces = self.start(method, work, is_ordered).map_err(Some);
-        IntoIter { pieces, items: vec::IntoIter::default() }
+        IntoIter { pieces, poll_pieces: Pieces::poll, items: vec::IntoIter::default() }
     }
 }
 
@@ -90,18 +104,22 @@ impl<C: Chain> DistIter<C> {
 pub struct IntoIter<S: Source, T> {
     /// An error says why the loop could not start, until that has been yielded.
     pieces: Result<Pieces<S, Vec<T>>, Option<Error>>,
+    /// With this, reading needs no bound on `T`, whose error would repeat that of the loop.
+    poll_pieces: PollPieces<S, Vec<T>>,
     /// What is left of the last piece.
     items: vec::IntoIter<T>,
 }
 
-impl<S: Source, T: Arg> IntoIter<S, T> {
+type PollPieces<S, T> = fn(&mut Pieces<S, T>, Option<&Waker>) -> Poll<Option<Result<(usize, T)>>>;
+
+impl<S: Source, T> IntoIter<S, T> {
     fn poll(&mut self, waker: Option<&Waker>) -> Poll<Option<Result<T>>> {
         loop {
             if let Some(item) = self.items.next() {
                 return Poll::Ready(Some(Ok(item)));
             }
             let next = match &mut self.pieces {
-                Ok(pieces) => ready!(pieces.poll(waker)),
+                Ok(pieces) => ready!((self.poll_pieces)(pieces, waker)),
                 Err(error) => error.take().map(Err),
             };
             let Some((_, items)) = next.transpose()? else { return Poll::Ready(None) };
@@ -110,7 +128,7 @@ impl<S: Source, T: Arg> IntoIter<S, T> {
     }
 }
 
-impl<S: Source, T: Arg> Iterator for IntoIter<S, T> {
+impl<S: Source, T> Iterator for IntoIter<S, T> {
     type Item = Result<T>;
 
     fn next(&mut self) -> Option<Result<T>> {
@@ -136,7 +154,7 @@ pub struct IntoStream<S: Source, T>(IntoIter<S, T>);
 // No field is ever pinned.
 impl<S: Source, T> Unpin for IntoStream<S, T> {}
 
-impl<S: Source, T: Arg> Stream for IntoStream<S, T> {
+impl<S: Source, T> Stream for IntoStream<S, T> {
     type Item = Result<T>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<T>>> {

@@ -15,8 +15,8 @@ use crate::error::{Result, RunError, TryError};
 use crate::function::delayed::Delayed;
 use crate::function::entry::Entry;
 use crate::function::items::{
-    DecodedItem, Form, ItemParameter, Items, Referent, WrapperOf, call_for_item, calls_for_items,
-    wrapper_entry,
+    Capturable, DecodedItem, Form, ItemParameter, Items, Referent, WrapperOf, call_for_item,
+    calls_for_items, wrapper_entry,
 };
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
@@ -43,8 +43,8 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     #[doc(hidden)]
-    pub fn with<'c, C: Referent + ?Sized>(&self, context: &'c C) -> With<'c, C, M> {
-        With { parallel: self.clone(), context }
+    pub fn with<'c, C: Capturable<C> + ?Sized>(&self, context: &'c C) -> C::Then<With<'c, C, M>> {
+        C::then(With { parallel: self.clone(), context })
     }
 }
 

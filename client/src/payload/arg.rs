@@ -9,11 +9,12 @@ use serde::{Deserialize, Serialize};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be sent to a task, or back from one",
     label = "not a serde type",
-    note = "arguments, items and results must be owned, and implement `serde::Serialize` and \
-         `serde::Deserialize`",
-    note = "for items that are references, write `allhands::borrowed(items)`",
-    note = "wrap a function that borrows, or a `&self` method, in a closure that takes the value: \
-         `delayed(|value: T| value.method())`"
+    note = "derive `serde::Serialize` and `serde::Deserialize`, or enable the feature `serde` of \
+         the type's crate. A type parameter needs the bound `allhands::Arg`",
+    note = "in place of a reference, return an owned value, or write `allhands::borrowed(items)` \
+         or `delayed(|value: T| value.method())`",
+    note = "for a `Result` whose error lacks serde's traits, end a loop with `try_collect`",
+    note = "for a mapped file, write `Shared::<[u8]>::open(path)?`"
 )]
 pub trait Arg: Serialize + DeserializeOwned + 'static {}
 

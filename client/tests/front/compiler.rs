@@ -140,6 +140,61 @@ fn compiler_errors_suggest_fixes_that_work() {
     assert!(wrong.is_empty(), "the compiler's messages should match the recorded ones: {wrong}");
 }
 
+#[test]
+fn value_that_cannot_travel_gives_one_error_with_its_type_and_the_cure() {
+    let source = Path::new("tests/ui/once/cannot_travel.rs");
+    let compiler = Compiler::new();
+    // The compiler quotes the library's source only from the directory in which that was built.
+    let mut rustc = compiler.rustc(&Path::new("client").join(source));
+    let built = rustc.current_dir("..").arg("--emit=metadata").output().unwrap();
+    let mut errors = Vec::new();
+    for line in String::from_utf8_lossy(&built.stderr).lines() {
+        let message: Value = serde_json::from_str(line).unwrap();
+        let spans = message["spans"].as_array().unwrap();
+        let span = spans.iter().find(|span| span["is_primary"] == true);
+        if let Some(span) = span.filter(|_| message["level"] == "error") {
+            errors.push((span["line_start"].as_u64().unwrap(), message));
+        }
+    }
+    let text = fs::read_to_string(source).unwrap();
+    let faults = (1..).zip(text.lines()).skip_while(|(_, line)| *line != "// The faults.");
+    let functions = Vec::from_iter(faults.filter(|(_, line)| line.starts_with("fn ")));
+    for (start, function) in functions.into_iter().rev() {
+        let own = Vec::from_iter(errors.extract_if(.., |(line, _)| *line >= start));
+        let shown = String::from_iter(own.iter().map(|(_, it)| it["rendered"].as_str().unwrap()));
+        assert_eq!(own.len(), 1, "`{function}` should give one error:\n{shown}");
+        assert!(
+            own[0].1["message"].as_str().unwrap().contains("Job")
+                && shown.contains("derive")
+                && shown.contains("serde"),
+            "the error should name the type and the cure:\n{shown}"
+        );
+        assert!(!function.contains("mapped_file") || shown.contains("Shared::<[u8]>::open"));
+        for internal in ["iter::source", "iter::captures", "function::", "payload::", "__allhands"]
+        {
+            assert!(!shown.contains(internal), "the error should not name `{internal}`:\n{shown}");
+        }
+    }
+    assert!(errors.is_empty(), "only the faults should give errors: {errors:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn loop_in_a_shared_library_is_refused_with_advice_that_works() {
+    let compiler = Compiler::new();
+    let out = compiler.out.path();
+    let mut library = compiler.rustc(Path::new("tests/ui/library/squares.rs"));
+    library.arg("--crate-type=cdylib");
+    let mut host = compiler.rustc(Path::new("tests/ui/library/host.rs"));
+    host.arg("-L").arg(out);
+    for mut rustc in [library, host] {
+        let built = rustc.output().unwrap();
+        assert!(built.status.success(), "it should compile: {}", diagnostics(&built));
+    }
+    let ran = Command::new(out.join("host")).env("LD_LIBRARY_PATH", out).output().unwrap();
+    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+}
+
 /// Generic code is compiled again after each edit of a user's program, so there should be little of
 /// it.
 #[test]

@@ -1,5 +1,6 @@
 //! Follows the advice of error messages and attributes word for word, to show that it works.
 
+use allhands::iter::{ByValue, DistSlice, Indexed, IntoDistIterator};
 use allhands::prelude::*;
 use allhands::{Failure, OpaqueError};
 use anyhow::Context as _;
@@ -96,6 +97,21 @@ unsafe fn unchecked(n: u64) -> u64 {
 
 extern "C" fn foreign(n: u64) -> u64 {
     n + 2
+}
+
+/// The bounds that word the compiler's errors must not keep it from inferring types.
+#[allow(dead_code)]
+fn infers<T: allhands::Arg, Z>(any: &(impl DistSlice<T> + ?Sized), zipped: [Z; 2], text: &str)
+where
+    Z: IntoDistIterator<Chain: Indexed<Item = ByValue<u8>>>,
+{
+    _ = any.dist_iter().count();
+    let [left, right] = zipped;
+    _ = left.into_dist_iter().zip(right).map(|(a, b)| a + b).sum::<u8>();
+    _ = text.lines().map(|line| line.parse().unwrap()).dist_bridge().map(u64::isqrt).count();
+    let mut values = vec![Default::default(); 3];
+    _ = values.dist_iter_mut().for_each(|value| *value = 1.0);
+    let _: Vec<f64> = values;
 }
 
 #[allhands::main]

@@ -41,6 +41,8 @@ pub enum Kind {
     Environment { cause: String },
     /// `init()` was not called.
     NotInitialised,
+    /// This code is in a shared library, which workers cannot start.
+    InSharedLibrary,
     /// A task tried to open a cluster from its executor process.
     InExecutor,
     /// The library was built without the embedded cluster.
@@ -205,6 +207,7 @@ impl Error {
             | Kind::Identity { .. }
             | Kind::Environment { .. }
             | Kind::NotInitialised
+            | Kind::InSharedLibrary
             | Kind::InExecutor
             | Kind::ProgramRefused { .. }
             | Kind::Refused { .. }

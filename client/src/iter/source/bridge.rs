@@ -1,36 +1,54 @@
 //! Ordinary iterators. The program reads and sends each item.
 
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet, LinkedList, VecDeque};
 use std::iter::Fuse;
 use std::marker::PhantomData;
 use std::str::{Lines, SplitWhitespace};
-use std::{array, vec};
 
 use serde::Serialize;
 
-use super::{IntoDistIterator, Source};
-use crate::function::Arg;
-use crate::function::items::{Borrowed, Form, Items};
+use super::{IntoDistIterator, LoopOver, SerdeItems, Source};
+use crate::function::checks::Implies;
+use crate::function::items::{Borrowed, Form, Lendable};
 use crate::iter::chain::{Chain, Indexed, Piece, Task};
 use crate::iter::{ByReference, ByValue, DistIter, Item};
 use crate::parallel::pieces::exact_len;
 
 /// Starts a loop over any iterator or collection. If its items are references, wrap it in
 /// [`borrowed`](crate::borrowed).
-pub trait DistBridge: Sized {
+pub trait DistBridge: IntoIterator + Sized {
     /// Like rayon's `par_bridge`, but keeps the order. Items are read as tasks end, so they may be
     /// endless.
-    fn dist_bridge(self) -> DistIter<impl Indexed<Item = Self::Form>>
+    fn dist_bridge(self) -> LoopOver<Later<Self>, Self::Item, OwnedItems<Self>>
     where
-        Self: Items,
+        Later<Self>: SerdeItems<Self::Item>,
     {
-        Bridge::<_, Self::Form>::start(self.into_items())
+        <Later<Self>>::then(Bridge::start(self.into_iter()))
     }
 }
 
-// The bound `Items` is on the method, because the compiler explains it better there.
+// The bound `SerdeItems` is on the method, because the compiler explains it better there.
 impl<I: IntoIterator> DistBridge for I {}
 
-impl<I> DistBridge for Borrowed<I> {}
+impl<I: Iterator<Item: Lendable>> Borrowed<I> {
+    /// Starts a loop over the references, as [`DistBridge`] does over owned items.
+    pub fn dist_bridge(self) -> DistIter<Bridge<I, <I::Item as Lendable>::Form>> {
+        Bridge::start(self.0)
+    }
+}
+
+/// This is `I`, but the compiler learns that only after the item of an adapter such as `map`.
+type Later<I> = <I as Inferred>::Same;
+
+pub trait Inferred {
+    type Same;
+}
+
+impl<I: Implies<I, Same = J>, J> Inferred for I {
+    type Same = J;
+}
+
+type OwnedItems<I> = Bridge<<I as IntoIterator>::IntoIter, ByValue<<I as IntoIterator>::Item>>;
 
 /// Starts a loop over a text.
 pub trait DistString {
@@ -86,18 +104,29 @@ impl<I: Iterator<Item: Serialize>, F: Form> Chain for Bridge<I, F> {
 
 impl<I: Iterator<Item: Serialize>, F: Form> Indexed for Bridge<I, F> {}
 
-impl<T: Arg> IntoDistIterator for Vec<T> {
-    type Chain = Bridge<vec::IntoIter<T>, ByValue<T>>;
+macro_rules! collections {
+    ($([$($generics:tt)*] $collection:ty => $item:ty;)*) => {$(
+        impl<$($generics)*> IntoDistIterator for $collection
+        where
+            Self: super::derive_serde_or_use_borrowed_or_dist_chunks_mut<$item>,
+        {
+            type Chain = OwnedItems<Self>;
 
-    fn into_dist_iter(self) -> DistIter<Self::Chain> {
-        Bridge::start(self.into_iter())
-    }
+            fn into_dist_iter(self) -> DistIter<Self::Chain> {
+                Bridge::start(self.into_iter())
+            }
+        }
+    )*};
 }
 
-impl<T: Arg, const N: usize> IntoDistIterator for [T; N] {
-    type Chain = Bridge<array::IntoIter<T, N>, ByValue<T>>;
-
-    fn into_dist_iter(self) -> DistIter<Self::Chain> {
-        Bridge::start(self.into_iter())
-    }
+collections! {
+    [T] Vec<T> => T;
+    [T, const N: usize] [T; N] => T;
+    [T] VecDeque<T> => T;
+    [T] LinkedList<T> => T;
+    [T] BinaryHeap<T> => T;
+    [T] BTreeSet<T> => T;
+    [T, S] HashSet<T, S> => T;
+    [K: 'static, V: 'static] BTreeMap<K, V> => (K, V);
+    [K: 'static, V: 'static, S] HashMap<K, V, S> => (K, V);
 }

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::chunks::Chunks;
-use super::{IntoDistIterator, Source};
+use super::{IntoDistIterator, LoopOver, SerdeItems, Source};
 use crate::function::Arg;
 use crate::iter::chain::{Chain, Indexed, Piece, Task};
 use crate::iter::{ByMutable, ByReference, DistIter, Item};
@@ -14,50 +14,64 @@ use crate::payload::locks::WrittenBack;
 /// Each loop sends the elements again. For many loops over the same numbers, [`put`](crate::put)
 /// them once, and use [`Shared::dist_iter`](crate::Shared::dist_iter).
 pub trait DistSlice<T> {
+    /// This is `Self`, but the compiler learns it together with `T`.
+    #[doc(hidden)]
+    type Slice: ?Sized;
+
     /// Like rayon's `par_iter`.
-    fn dist_iter(&self) -> DistIter<Slice<'_, T>>
+    fn dist_iter(&self) -> LoopOver<Self::Slice, T, Slice<'_, T>>
     where
-        T: Arg;
+        Self::Slice: SerdeItems<T>;
 
     /// Like rayon's `par_iter_mut`. Each element is replaced by its task's copy, in which a field
     /// that serde skips has its default. If the loop stops early, only some have been replaced.
-    fn dist_iter_mut(&mut self) -> DistIter<SliceMut<'_, T>>
+    fn dist_iter_mut(&mut self) -> LoopOver<Self::Slice, T, SliceMut<'_, T>>
     where
-        T: Arg;
+        Self::Slice: SerdeItems<T>;
 
     /// Like rayon's `par_chunks`. Panics if `size` is 0.
     #[track_caller]
-    fn dist_chunks(&self, size: usize) -> DistIter<Chunks<Slice<'_, T>>>
+    fn dist_chunks(&self, size: usize) -> LoopOver<Self::Slice, T, Chunks<Slice<'_, T>>>
     where
-        T: Arg,
-    {
-        DistIter::new(Chunks::new(self.dist_iter().source, size))
-    }
+        Self::Slice: SerdeItems<T>;
 
     /// Like rayon's `par_chunks_mut`. The elements are replaced as in
     /// [`dist_iter_mut`](Self::dist_iter_mut). Panics if `size` is 0.
     #[track_caller]
-    fn dist_chunks_mut(&mut self, size: usize) -> DistIter<Chunks<SliceMut<'_, T>>>
+    fn dist_chunks_mut(&mut self, size: usize) -> LoopOver<Self::Slice, T, Chunks<SliceMut<'_, T>>>
     where
-        T: Arg,
-    {
-        DistIter::new(Chunks::new(self.dist_iter_mut().source, size))
-    }
+        Self::Slice: SerdeItems<T>;
 }
 
 impl<T> DistSlice<T> for [T] {
-    fn dist_iter(&self) -> DistIter<Slice<'_, T>>
+    type Slice = Self;
+
+    fn dist_iter(&self) -> LoopOver<Self, T, Slice<'_, T>>
     where
-        T: Arg,
+        Self: SerdeItems<T>,
     {
-        DistIter::new(Slice(self))
+        Self::then(DistIter::new(Slice(self)))
     }
 
-    fn dist_iter_mut(&mut self) -> DistIter<SliceMut<'_, T>>
+    fn dist_iter_mut(&mut self) -> LoopOver<Self, T, SliceMut<'_, T>>
     where
-        T: Arg,
+        Self: SerdeItems<T>,
     {
-        DistIter::new(SliceMut { elements: self, taken: 0 })
+        Self::then(DistIter::new(SliceMut { elements: self, taken: 0 }))
+    }
+
+    fn dist_chunks(&self, size: usize) -> LoopOver<Self, T, Chunks<Slice<'_, T>>>
+    where
+        Self: SerdeItems<T>,
+    {
+        Self::then(DistIter::new(Chunks::new(Slice(self), size)))
+    }
+
+    fn dist_chunks_mut(&mut self, size: usize) -> LoopOver<Self, T, Chunks<SliceMut<'_, T>>>
+    where
+        Self: SerdeItems<T>,
+    {
+        Self::then(DistIter::new(Chunks::new(SliceMut { elements: self, taken: 0 }, size)))
     }
 }
 
@@ -157,19 +171,25 @@ impl<T: Arg> Indexed for Chunks<SliceMut<'_, T>> {}
 
 macro_rules! references_to {
     ($type:ty $(, $len:ident)?) => {
-        impl<'s, T: Arg $(, const $len: usize)?> IntoDistIterator for &'s $type {
+        impl<'s, T $(, const $len: usize)?> IntoDistIterator for &'s $type
+        where
+            Self: super::derive_serde_or_use_borrowed_or_dist_chunks_mut<T>,
+        {
             type Chain = Slice<'s, T>;
 
             fn into_dist_iter(self) -> DistIter<Self::Chain> {
-                self.dist_iter()
+                DistIter::new(Slice(self))
             }
         }
 
-        impl<'s, T: Arg $(, const $len: usize)?> IntoDistIterator for &'s mut $type {
+        impl<'s, T $(, const $len: usize)?> IntoDistIterator for &'s mut $type
+        where
+            Self: super::derive_serde_or_use_borrowed_or_dist_chunks_mut<T>,
+        {
             type Chain = SliceMut<'s, T>;
 
             fn into_dist_iter(self) -> DistIter<Self::Chain> {
-                self.dist_iter_mut()
+                DistIter::new(SliceMut { elements: self, taken: 0 })
             }
         }
     };

@@ -78,7 +78,15 @@ impl fmt::Display for Kind {
             Self::Environment { cause } => write!(f, "ALLHANDS_CLUSTER is set, but {cause}"),
             Self::NotInitialised => f.write_str(
                 "allhands::init() was not called: put #[allhands::main] on main, or call \
-                 allhands::init() first in it. In tests use #[allhands::test] in place of #[test]",
+                 allhands::init() first in it. A library needs that of the program that uses it. \
+                 In tests use #[allhands::test] in place of #[test]",
+            ),
+            Self::InSharedLibrary => f.write_str(
+                "cannot start tasks from a shared library, such as a Python extension: workers \
+                 run them in copies of a Rust program. Move the loop into a program that has \
+                 #[allhands::main], and run that as a command; or export the function for one \
+                 item, and call it with `allhands.Parallel` in Python. To run the loop in this \
+                 process, add `.with_options(Parallel::new().n_jobs(1))`",
             ),
             Self::InExecutor => f.write_str(
                 "cannot open a cluster inside a task: call `Parallel` or `submit` directly; they \

@@ -1,0 +1,11 @@
+//! A shared library with a loop, as a Python extension is.
+
+use allhands::prelude::*;
+
+#[unsafe(no_mangle)]
+pub extern "C" fn sum_of_squares(factor: u64) -> u64 {
+    let squares = || (0..4u64).into_dist_iter().map(capture!([factor] |n| factor * n * n));
+    let error = squares().sum::<u64>().unwrap_err().to_string();
+    assert!(error.contains("shared library") && error.contains("n_jobs(1)"), "{error}");
+    squares().with_options(Parallel::new().n_jobs(1)).sum().unwrap()
+}
