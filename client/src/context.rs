@@ -117,8 +117,8 @@ impl Context {
     /// process.
     ///
     /// Logging never blocks, so lines may be dropped. Dropped lines are counted. A process sends
-    /// some 400 lines a second, of up to 4 KiB each, and keeps room for more severe ones. The
-    /// cluster keeps a job's last 1,024 lines.
+    /// a few thousand lines at once and then some 400 a second, of up to 4 KiB each, and keeps room
+    /// for more severe ones. The cluster keeps a job's last 1,024 lines.
     ///
     /// ```
     /// use allhands::{Level, context};

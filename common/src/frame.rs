@@ -54,6 +54,9 @@ pub const PATCH_VERSION: u16 = 21;
 /// The first protocol version whose clients are told of [hold-ups](crate::wire::holdup).
 pub const HOLDUP_VERSION: u16 = 21;
 
+/// The first protocol version that passes on [questions about filters](crate::wire::log_filter).
+pub const LOG_FILTER_VERSION: u16 = 21;
+
 /// The first protocol version whose log has the [saves](crate::wire::saves) of drivers.
 pub const SAVE_VERSION: u16 = 21;
 

@@ -48,6 +48,7 @@ use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
 use allhands_common::limit::EXECUTOR_RANGES_MAX;
 use allhands_common::net::spawn::spawn_local;
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::wire::log_filter::FilterAnswer;
 
 use allhands_common::wire::executor::ToExecutor;
 use tokio::sync::mpsc;
@@ -264,6 +265,11 @@ impl Pool {
     /// Tells an executor that a polled outcome does not exist yet, with the next [`Pool::flush`].
     pub fn notify_not_ready(&mut self, executor: ExecutorId, awaited: Awaited) {
         self.send(executor, ToExecutor::NotReady { awaited });
+    }
+
+    /// Passes an answer to the executor that has asked, with the next [`Pool::flush`].
+    pub fn deliver_filter_answer(&mut self, answer: FilterAnswer) {
+        self.send(answer.executor, ToExecutor::FilterAnswer(answer));
     }
 
     /// Tells an executor that this many more of its tasks' calls are committed, with the next

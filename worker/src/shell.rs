@@ -14,6 +14,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
+use allhands_common::frame::LOG_FILTER_VERSION;
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_TRANSFER_TIMEOUT_MS, PIN_GRACE_MS, WORKER_RESULT_BATCHES_MAX};
 use allhands_common::net::spawn::LocalBoxFuture;
@@ -565,6 +566,14 @@ impl Shell {
         if let ExecutorEvent::Died { .. } = &event {
             self.pool.remove_dead(executor);
         }
+        if let ExecutorEvent::FilterQuestion(job, question) = event {
+            if self.session.leader_version() >= Some(LOG_FILTER_VERSION) {
+                self.session.send(FromWorker::FilterQuestion(job, question));
+            } else {
+                self.pool.deliver_filter_answer(question.answer(true));
+            }
+            return None;
+        }
         Some(AgentEvent::Executor(executor, event))
     }
 
@@ -589,6 +598,10 @@ impl Shell {
             }
             SessionEvent::Received(ToWorker::Tree(job, received)) => {
                 self.handle_tree_message(job, received);
+                None
+            }
+            SessionEvent::Received(ToWorker::FilterAnswer(answer)) => {
+                self.pool.deliver_filter_answer(answer);
                 None
             }
             SessionEvent::Received(ToWorker::Holders { blob, holders }) => {
@@ -707,6 +720,7 @@ impl Shell {
                     | ToWorker::CaptureStacks(_)
                     | ToWorker::Arguments(_)
                     | ToWorker::Tree(..)
+                    | ToWorker::FilterAnswer(_)
                     | ToWorker::Holders { .. } => {}
                 }
                 Some(AgentEvent::Leader(message))

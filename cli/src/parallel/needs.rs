@@ -135,7 +135,8 @@ impl Needs {
         remote.look = Some((begun, Instant::now() + pause));
         variables.push((COMMANDS_VARIABLE.into(), "1".into()));
         // Otherwise the refusal of each worker would be printed too.
-        variables.push((ECHO_VARIABLE.into(), u8::from(self.instructions.prints_lines).to_string()));
+        variables
+            .push((ECHO_VARIABLE.into(), u8::from(self.instructions.prints_lines).to_string()));
         Ok(std::mem::replace(&mut remote.variables, variables) != remote.variables)
     }
 

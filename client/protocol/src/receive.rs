@@ -34,6 +34,7 @@ impl Client {
             // the files.
             ToClient::Members(_)
             | ToClient::Tree(..)
+            | ToClient::FilterQuestion(..)
             | ToClient::JobOutputs(_)
             | ToClient::Holdup(_) => {}
             ToClient::AllowDirect => self.direct_links.stubs_allowed = true,

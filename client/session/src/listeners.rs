@@ -16,9 +16,11 @@ use allhands_common::id::TaskId;
 use allhands_common::wire::note::{Level, Line, Note, PRINTED_FIELD, TaskMessage};
 use allhands_os::printer::{Piece, Printer};
 
+pub(crate) use self::events::is_wanted;
+
 /// The maximum number of notes queued for one callback, or for the printer. Further ones are
-/// dropped.
-const QUEUED_NOTES_MAX: usize = 1024;
+/// dropped. It has room for a burst that the leader lets through.
+const QUEUED_NOTES_MAX: usize = 8192;
 
 const DROPS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -175,7 +177,9 @@ fn log_notes(notes: &mut [Note]) {
     for note in notes {
         let event = note.take_event().and_then(|field| Event::decode(&field));
         let TaskMessage::Line(line) = &note.said else { continue };
-        if !event.is_some_and(|event| spans.replay(note.task, event, &line.text)) {
+        if let Some(event) = event {
+            spans.replay(note.task, event, line);
+        } else {
             spans.close_all();
             emit_log_line(line, &format_args!("{}: {line}", note.task));
         }

@@ -399,6 +399,10 @@ impl Shell {
                     self.send(peer, FromClient::Tree(Some(worker), response));
                 }
             }
+            LinkEvent::Received { peer, message: ToClient::FilterQuestion(worker, question) } => {
+                let answer = question.answer(crate::listeners::is_wanted(&question.callsite));
+                self.send(peer, FromClient::FilterAnswer(worker, answer));
+            }
             LinkEvent::Received { message: ToClient::JobOutputs(lists), .. } => {
                 for list in &lists {
                     self.allow_outputs(list);

@@ -3,7 +3,10 @@
 //! An event travels in the last field of an ordinary log line, so that workers and coordinators of
 //! any release pass it on. The text of that line is for the job's history, and for `listen`.
 
+use std::sync::atomic::AtomicU32;
+
 use allhands_common::codec;
+use allhands_common::wire::log_filter::CALLSITE_BYTES_MAX;
 use allhands_common::wire::note::{EVENT_FIELD, LINE_BYTES_MAX, Level, Line};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +15,29 @@ const EVENT_BYTES_MAX: usize = 3 << 10;
 
 /// A longer value of a field is cut off.
 pub const VALUE_BYTES_MAX: usize = 1 << 10;
+
+/// How often this program's subscriber has changed its mind about a callsite of its tasks.
+pub static FILTER_CHANGES: AtomicU32 = AtomicU32::new(0);
+
+/// The callsite that an executor [asks about](allhands_common::wire::log_filter).
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Inquiry {
+    pub callsite: Callsite,
+    pub is_span: bool,
+}
+
+impl Inquiry {
+    /// Returns `None` if it is too large.
+    pub fn encode(&self) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        codec::encode(self, &mut bytes).ok()?;
+        (bytes.len() <= CALLSITE_BYTES_MAX).then_some(bytes)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        codec::decode(bytes).ok()
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Event {

@@ -1,5 +1,5 @@
 //! Reads the libraries and the glibc version that an ELF file needs, or the version that
-//! `libc.so.6` provides. It also finds statics by their symbols.
+//! `libc.so.6` provides.
 //!
 //! The bytes may be damaged or hostile, so every offset is checked and every loop is bounded. The
 //! parser uses the program headers where it can, as the system loader does, because section headers
@@ -26,9 +26,6 @@ pub enum ElfError {
 
 const PT_LOAD: u32 = 1;
 const PT_DYNAMIC: u32 = 2;
-const SHT_SYMTAB: u32 = 2;
-const STT_OBJECT: u8 = 1;
-const SYMBOL_BYTES: usize = 24;
 const DT_NEEDED: u64 = 1;
 const DT_STRTAB: u64 = 5;
 const DT_SONAME: u64 = 14;
@@ -140,37 +137,6 @@ pub fn glibc_provided(file: &[u8]) -> Result<Option<Version>, ElfError> {
         }
     }
     Err(ElfError::Damaged("list of defined symbol versions"))
-}
-
-/// The addresses of the statics that have `size` bytes, and `part` in their mangled names. A file
-/// that is stripped or statically linked has none.
-///
-/// # Errors
-/// As [`glibc_needed`].
-pub fn statics(file: &[u8], size: u64, part: &str) -> Result<Vec<u64>, ElfError> {
-    let Some(mut elf) = DynamicSection::parse(file)? else { return Ok(Vec::new()) };
-    let (table, header_bytes) = (elf.checked_offset(elf.read_u64(40)?)?, elf.read_u16(58)?);
-    let header_of = |section: usize| table + section * usize::from(header_bytes);
-    let mut headers = (0..elf.read_u16(60)?.into()).map(header_of);
-    let Some(header) = headers.find(|at| elf.read_u32(at + 4) == Ok(SHT_SYMTAB)) else {
-        return Ok(Vec::new());
-    };
-    let names = header_of(elf.read_u32(header + 40)? as usize);
-    elf.strings_offset = elf.checked_offset(elf.read_u64(names + 24)?)?;
-    let start = elf.checked_offset(elf.read_u64(header + 24)?)?;
-    let bytes = elf.checked_offset(elf.read_u64(header + 32)?)?;
-    let mut found = Vec::new();
-    for symbol in (start..start + bytes).step_by(SYMBOL_BYTES) {
-        let [info] = elf.read_array(symbol + 4)?;
-        if info & 0xf == STT_OBJECT
-            && elf.read_u64(symbol + 16)? == size
-            && str::from_utf8(elf.string_at(elf.read_u32(symbol)?)?)
-                .is_ok_and(|it| it.contains(part))
-        {
-            found.push(elf.read_u64(symbol + 8)?);
-        }
-    }
-    Ok(found)
 }
 
 /// The dynamic section of a file.
@@ -338,7 +304,6 @@ mod tests {
             _ = glibc_needed(&file);
             _ = glibc_provided(&file);
             _ = dependencies(&file);
-            _ = statics(&file, 1, "");
             file[at] = kept;
         }
     }

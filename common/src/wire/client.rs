@@ -25,6 +25,7 @@ use crate::wire::admin::JobSummary;
 use crate::wire::data::Holder;
 use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::holdup::Holdup;
+use crate::wire::log_filter::{FilterAnswer, FilterQuestion};
 use crate::wire::members::Members;
 use crate::wire::needs::SegmentNeeds;
 use crate::wire::note::Note;
@@ -236,6 +237,8 @@ pub enum FromClient {
     Dropped { batch: BatchId, tasks: Vec<TaskRange> },
     /// Sent only after [`RecoveryToClient::Allow`].
     Recovery(RecoveryFromClient),
+    /// The response to [`ToClient::FilterQuestion`].
+    FilterAnswer(WorkerId, FilterAnswer),
 }
 
 /// A blob that workers must keep for a detached job.
@@ -328,6 +331,7 @@ impl HasBulk for FromClient {
             | Self::Persist { .. }
             | Self::Lease(_)
             | Self::WantWorker
+            | Self::FilterAnswer(..)
             | Self::Tree(..)
             | Self::WantRelay { .. }
             | Self::ExpectedTasks(_)
@@ -500,6 +504,8 @@ pub enum ToClient {
     /// What holds up the first result of the client's job. Repeated every second while it lasts.
     /// Sent only from [`HOLDUP_VERSION`](crate::frame::HOLDUP_VERSION) on.
     Holdup(Holdup),
+    /// Sent only from [`LOG_FILTER_VERSION`](crate::frame::LOG_FILTER_VERSION) on.
+    FilterQuestion(WorkerId, FilterQuestion),
 }
 
 /// A batch of a job that a client has attached to.
@@ -563,6 +569,7 @@ impl HasBulk for ToClient {
             | Self::JobOutputs(_)
             | Self::Holdup(_)
             | Self::WantArguments(..)
+            | Self::FilterQuestion(..)
             | Self::Tree(..)
             | Self::Recovery(_)
             | Self::Holders { .. } => {}

@@ -38,6 +38,7 @@ use crate::function::FunctionName;
 use crate::id::{AttemptId, BatchId, JobId, WorkerId};
 use crate::policy::{BatchSpec, Function};
 use crate::range::TaskRange;
+use crate::wire::log_filter::{FilterAnswer, FilterQuestion};
 use crate::wire::note::TaskMessage;
 
 /// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of
@@ -49,7 +50,10 @@ pub const EXIT_LINK_FAILED: i32 = 71;
 
 /// The version of these messages and of the layout of the cell, the memory that worker and executor
 /// share.
-pub const VERSION: u16 = 13;
+pub const VERSION: u16 = 14;
+
+/// The first version that has [`FromExecutor::FilterQuestion`].
+pub const LOG_FILTER_VERSION: u16 = 14;
 
 /// The oldest supported version of a worker: that of the last release.
 pub const OLDEST_WORKER_VERSION: u16 = 13;
@@ -107,6 +111,8 @@ pub enum ToExecutor {
     Cancel { task: StartedTaskRef },
     /// The response to [`FromExecutor::Poll`] if the outcome does not exist yet.
     NotReady { awaited: Awaited },
+    /// The response to [`FromExecutor::FilterQuestion`].
+    FilterAnswer(FilterAnswer),
 }
 
 /// Identifies a task that an executor has started.
@@ -234,6 +240,8 @@ pub enum FromExecutor {
     /// other task should start here until it ends. `is_needed` is set if such threads have made
     /// calls.
     Reserve { task: StartedTaskRef, is_needed: bool },
+    /// Sent only to a worker that has [`LOG_FILTER_VERSION`].
+    FilterQuestion(FilterQuestion),
 }
 
 /// A batch submitted by a task.
@@ -356,6 +364,7 @@ impl HasBulk for ToExecutor {
             Self::AwaitedOutcome(reply) => visit(&mut reply.outcome),
             Self::Welcome { .. }
             | Self::Forget { .. }
+            | Self::FilterAnswer(_)
             | Self::Stop
             | Self::BatchesCommitted { .. }
             | Self::NotReady { .. }
@@ -382,6 +391,7 @@ impl HasBulk for FromExecutor {
             | Self::Blocked { .. }
             | Self::Resumed { .. }
             | Self::Notes(_)
+            | Self::FilterQuestion(_)
             | Self::Listening
             | Self::TaskStarted { .. }
             | Self::Reserve { .. }

@@ -156,6 +156,33 @@ impl Level {
     }
 }
 
+/// A limit for each second, of lines or of their bytes. What a second leaves unused is saved for a
+/// burst, up to `BURST`. Each level has [its share](Level::share_of) of the second's limit.
+#[derive(Debug, Default)]
+pub struct Allowance<const PER_SECOND: usize, const BURST: usize> {
+    /// How far this second's limit is below `BURST`.
+    shortfall: usize,
+    spent: usize,
+}
+
+impl<const PER_SECOND: usize, const BURST: usize> Allowance<PER_SECOND, BURST> {
+    /// Begins a new second, this many `seconds` after the last one began.
+    pub fn renew(&mut self, seconds: u64) {
+        let earned = PER_SECOND.saturating_mul(usize::try_from(seconds).unwrap_or(usize::MAX));
+        let owed = (self.shortfall + core::mem::take(&mut self.spent)).min(BURST);
+        self.shortfall = owed.saturating_sub(earned);
+    }
+
+    /// Counts `amount` if it is within the limit for `level`, and returns whether it is.
+    pub const fn try_spend(&mut self, level: Level, amount: usize) -> bool {
+        let fits = self.spent + amount <= level.share_of(BURST - self.shortfall);
+        if fits {
+            self.spent += amount;
+        }
+        fits
+    }
+}
+
 impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
@@ -215,6 +242,16 @@ impl fmt::Display for Line {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn allowance_lets_a_burst_through_and_then_keeps_to_its_rate() {
+        let mut allowance = Allowance::<8, 40>::default();
+        let mut flood = |seconds| {
+            allowance.renew(seconds);
+            (0..100).filter(|_| allowance.try_spend(Level::Info, 1)).count()
+        };
+        assert_eq!([flood(1), flood(1), flood(1), flood(3), flood(60)], [40, 8, 8, 24, 40]);
+    }
 
     #[test]
     fn long_log_line_is_truncated() {

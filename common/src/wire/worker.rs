@@ -29,6 +29,7 @@ use crate::wire::data::{ADDRESSES_MAX, Holder, Node};
 use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::driver::{Credential, Grant};
 use crate::wire::history::Observation;
+use crate::wire::log_filter::{FilterAnswer, FilterQuestion};
 use crate::wire::measurement::Measurements;
 use crate::wire::members::Members;
 use crate::wire::note::Note;
@@ -151,6 +152,9 @@ pub enum FromWorker {
     /// The worker is about to start the [driver](super::driver) of this job. Resent with the same
     /// random `request` until [`ToWorker::Credential`] arrives.
     WantCredential { job: JobId, request: u64 },
+    /// For the program of this job. Never resent.
+    /// Sent only from [`LOG_FILTER_VERSION`](crate::frame::LOG_FILTER_VERSION) on.
+    FilterQuestion(JobId, FilterQuestion),
 }
 
 /// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
@@ -369,6 +373,7 @@ impl HasBulk for FromWorker {
             | Self::WantLink { .. }
             | Self::WantArguments(_)
             | Self::Measured(_)
+            | Self::FilterQuestion(..)
             | Self::Tree(..)
             | Self::Poll { .. }
             | Self::Watch { .. }
@@ -535,6 +540,8 @@ pub enum ToWorker {
     },
     /// All valid credentials of drivers. Sent after registration, and whenever they change.
     Grants(Vec<Grant>),
+    /// The response to [`FromWorker::FilterQuestion`].
+    FilterAnswer(FilterAnswer),
 }
 
 /// A special count in [`Order::Retract`] that takes back all unstarted tasks, even from a
@@ -705,6 +712,7 @@ impl HasBulk for ToWorker {
             | Self::Drain { .. }
             | Self::AllowDirect
             | Self::NoLink { .. }
+            | Self::FilterAnswer(_)
             | Self::Tree(..)
             | Self::Grants(_)
             | Self::Holders { .. } => {}

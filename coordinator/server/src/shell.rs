@@ -15,6 +15,7 @@ mod drivers;
 pub(crate) mod history;
 mod link_events;
 pub(crate) mod links;
+mod log_filter;
 pub(crate) mod programs;
 mod proposals;
 pub(crate) mod relay;

@@ -316,6 +316,7 @@ impl Agent {
     ) {
         match event {
             ExecutorEvent::Ready => self.handle_executor_started(now, id, out),
+            ExecutorEvent::FilterQuestion(..) => {}
             ExecutorEvent::SubscribedToCancel => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     executor.gets_cancel_notices = true;

@@ -57,6 +57,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::history::Observation;
+use allhands_common::wire::log_filter::FilterQuestion;
 use allhands_common::wire::measurement::{DiskFault, Measurement};
 use allhands_common::wire::note::Note;
 use allhands_common::wire::resident::{FromReplica, ToReplica};
@@ -139,6 +140,8 @@ pub enum ExecutorEvent {
     /// A task has asked to be notified of cancellation. From now on all tasks of this executor are
     /// notified.
     SubscribedToCancel,
+    /// A question for the program of this job, which the shell passes on.
+    FilterQuestion(JobId, FilterQuestion),
     /// Some tasks of a [`Load`] have ended.
     Outcomes {
         attempt: AttemptId,

@@ -96,6 +96,7 @@ impl Agent {
             | ToWorker::ProgramUnknown { .. }
             | ToWorker::ProgramHolders { .. }
             | ToWorker::Tree(..)
+            | ToWorker::FilterAnswer(_)
             | ToWorker::SourceChanged { .. }
             | ToWorker::BlobLost(_)
             | ToWorker::Credential { .. }

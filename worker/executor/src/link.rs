@@ -36,6 +36,7 @@ pub(super) struct Link {
     pub(super) writer: Writer,
     pub(super) cell: Cell,
     pub(super) worker: WorkerId,
+    pub(super) worker_version: u16,
     pub(super) lanes: u32,
     /// Whether no task may start here while another is blocked.
     pub(super) is_exclusive: bool,
@@ -81,7 +82,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let isolation =
         std::env::var(ISOLATION).ok().and_then(|value| variables::parse_isolation(&value));
     let is_exclusive = isolation == Some(Isolation::Task);
-    Ok(Link { reader, writer, cell, worker, lanes, is_exclusive })
+    Ok(Link { reader, writer, cell, worker, worker_version: version, lanes, is_exclusive })
 }
 
 /// Reads frames.

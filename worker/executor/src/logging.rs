@@ -3,17 +3,19 @@
 //! The program describes its filter in one environment variable, with spaces between the words:
 //!
 //! ```text
-//! level of log | level of tracing | the callsites that are disabled within that level…
+//! level of log | level of tracing | how often the filter has changed
 //! ```
-//! It ends after the first word if the program has no subscriber.
+//! It ends after the first word if the program has no subscriber. Executors keep what they learn of
+//! the [`filter`], so the last word gives a changed filter new executors.
 
-mod callsites;
+mod filter;
 mod first_use;
 mod subscriber;
 
 use std::io::{self, Write};
+use std::sync::atomic::Ordering;
 
-use allhands_calls::event::{Callsite, Event};
+use allhands_calls::event::{Callsite, Event, FILTER_CHANGES};
 use allhands_common::options::environment::LOG_LEVEL;
 use allhands_common::wire::note::Level;
 use log::{Log, Metadata, Record};
@@ -21,6 +23,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, dispatcher};
 
+pub(crate) use self::filter::receive_answer;
 use self::subscriber::ForwardingSubscriber;
 use crate::tasks;
 
@@ -33,16 +36,15 @@ pub(crate) fn encode_filter() -> Option<String> {
     // A subscriber gets the records of `log` too, if the program has no logger.
     let of_log = of_tracing.to_string().parse().unwrap_or(log::LevelFilter::Off);
     let of_log = log::max_level().max(of_log).as_str().to_lowercase();
-    let disabled: String = callsites::disabled(of_tracing).map(|id| format!(" {id:x}")).collect();
-    Some(format!("{of_log} {of_tracing}{disabled}"))
+    Some(format!("{of_log} {of_tracing} {}", FILTER_CHANGES.load(Ordering::Relaxed)))
 }
 
-fn filter() -> String {
+fn levels() -> String {
     std::env::var(LOG_LEVEL).unwrap_or_default()
 }
 
 pub(crate) fn install_logger() {
-    if let Some(Ok(level)) = filter().split(' ').next().map(str::parse)
+    if let Some(Ok(level)) = levels().split(' ').next().map(str::parse)
         && log::set_logger(&ForwardingLogger).is_ok()
     {
         log::set_max_level(level);
@@ -54,12 +56,8 @@ pub(crate) fn install_subscriber() {
     if dispatcher::get_default(|own| !own.is::<NoSubscriber>()) {
         return;
     }
-    let filter = filter();
-    let mut words = filter.split(' ').skip(1);
-    if let Some(Ok(level)) = words.next().map(str::parse) {
-        let disabled = words.filter_map(|id| u32::from_str_radix(id, 16).ok()).collect();
-        let subscriber = ForwardingSubscriber::new(level, disabled);
-        first_use::install(Dispatch::new(subscriber));
+    if let Some(Ok(level)) = levels().split(' ').nth(1).map(str::parse) {
+        first_use::install(Dispatch::new(ForwardingSubscriber::new(level)));
     }
 }
 

@@ -457,6 +457,7 @@ impl Model {
             | FromClient::Lease(_)
             | FromClient::WantWorker
             | FromClient::Tree(..)
+            | FromClient::FilterAnswer(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
             | FromClient::ExpectedTasks(_)

@@ -1,20 +1,21 @@
 //! Gives the program's subscriber or logger what a task has logged, as if it had run here.
 
+use std::sync::atomic::Ordering;
 use std::sync::{LazyLock, Mutex, OnceLock};
 use std::{array, error, fmt};
 
-use allhands_calls::event::{Callsite, Entry, Event, Value};
+use allhands_calls::event::{Callsite, Entry, Event, FILTER_CHANGES, Inquiry, Value};
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::TaskId;
-use allhands_common::wire::note::Level;
+use allhands_common::wire::note::{Level, Line};
 use tracing::field::{self, Field, FieldSet, ValueSet};
 use tracing::level_filters::LevelFilter;
 use tracing::metadata::Kind;
 use tracing::span::EnteredSpan;
 use tracing::{Metadata, Span, dispatcher};
-use tracing_core::{Interest, callsite};
+use tracing_core::{Callsite as _, Interest, callsite};
 
-use super::lock;
+use super::{emit_log_line, lock};
 
 /// `tracing` takes values only as an array. Further fields are left out.
 const FIELDS_MAX: usize = 64;
@@ -28,13 +29,10 @@ pub(super) struct OpenSpans {
 }
 
 impl OpenSpans {
-    /// Logs `event`, whose line has `text`. Returns `false` if the program has no logger for it.
-    pub(super) fn replay(&mut self, task: TaskId, event: Event, text: &str) -> bool {
-        if matches!(event, Event::Log(_)) && log::max_level() == log::LevelFilter::Off {
-            return false;
-        }
-        let has_subscriber = dispatcher::has_been_set();
-        if has_subscriber && self.task.is_none() {
+    /// Logs `event`, which has come in `line`.
+    pub(super) fn replay(&mut self, task: TaskId, event: Event, line: &Line) {
+        let text = &line.text;
+        if dispatcher::has_been_set() && self.task.is_none() {
             let span = tracing::error_span!(target: "allhands::task", "task", id = %task);
             self.task = Some(span.entered());
         }
@@ -45,10 +43,12 @@ impl OpenSpans {
                     tracing::Event::dispatch(at, values)
                 });
             }
-            Event::Log(callsite) if has_subscriber => log(&callsite, format_args!("{text}")),
-            Event::Log(callsite) => log(&callsite, format_args!("{task}: {text}")),
+            // A program without a logger gets the line in its subscriber.
+            Event::Log(_) if log::max_level() == log::LevelFilter::Off => {
+                emit_log_line(line, &format_args!("{text}"));
+            }
+            Event::Log(callsite) => log(&callsite, format_args!("{text}")),
         }
-        true
     }
 
     fn enter(&mut self, wanted: Vec<(u64, Entry)>) {
@@ -93,6 +93,14 @@ fn log(callsite: &Callsite, message: fmt::Arguments<'_>) {
     }
 }
 
+/// Whether the subscriber may ever want the callsite that an executor asks about.
+pub(crate) fn is_wanted(inquiry: &[u8]) -> bool {
+    Inquiry::decode(inquiry).is_none_or(|Inquiry { callsite, is_span }| {
+        let rebuilt = rebuild(&callsite, if is_span { Kind::SPAN } else { Kind::EVENT });
+        lock(&rebuilt.is_wanted).unwrap_or(true)
+    })
+}
+
 /// Calls `emit` with the metadata and values of `entry`, if the subscriber wants it.
 fn with_values<R>(
     entry: &Entry,
@@ -100,7 +108,7 @@ fn with_values<R>(
     text: &str,
     emit: impl FnOnce(&'static Metadata<'static>, &ValueSet<'_>) -> R,
 ) -> Option<R> {
-    let metadata = metadata_of(&entry.callsite, kind);
+    let metadata = rebuild(&entry.callsite, kind).metadata();
     if *metadata.level() > LevelFilter::current()
         || !dispatcher::get_default(|it| it.enabled(metadata))
     {
@@ -147,12 +155,12 @@ fn to_field<'a>(value: &'a Value, text: &'a str) -> Box<dyn field::Value + 'a> {
 struct TaskError(String, #[source] Option<Box<Self>>);
 
 /// Subscribers need static metadata. It is leaked once for each place in the code that logs.
-fn metadata_of(callsite: &Callsite, kind: Kind) -> &'static Metadata<'static> {
-    static KNOWN: LazyLock<Mutex<HashMap<&Callsite, &Metadata<'_>>>> =
+fn rebuild(callsite: &Callsite, kind: Kind) -> &'static RebuiltCallsite {
+    static KNOWN: LazyLock<Mutex<HashMap<&Callsite, &RebuiltCallsite>>> =
         LazyLock::new(Mutex::default);
     let mut known = lock(&KNOWN);
-    if let Some(metadata) = known.get(callsite) {
-        return metadata;
+    if let Some(rebuilt) = known.get(callsite) {
+        return rebuilt;
     }
     let callsite: &Callsite = Box::leak(Box::new(callsite.clone()));
     let rebuilt: &RebuiltCallsite = Box::leak(Box::default());
@@ -164,25 +172,32 @@ fn metadata_of(callsite: &Callsite, kind: Kind) -> &'static Metadata<'static> {
         Level::Debug => tracing::Level::DEBUG,
         Level::Trace => tracing::Level::TRACE,
     };
-    let metadata = rebuilt.0.get_or_init(|| {
+    rebuilt.metadata.get_or_init(|| {
         let Callsite { name, target, file, line, module_path, .. } = callsite;
         let fields = FieldSet::new(names, tracing_core::identify_callsite!(rebuilt));
         let (file, module_path) = (file.as_deref(), module_path.as_deref());
         Metadata::new(name, target, level, file, *line, module_path, fields, kind)
     });
     callsite::register(rebuilt);
-    known.insert(callsite, metadata);
-    metadata
+    known.insert(callsite, rebuilt);
+    rebuilt
 }
 
 #[derive(Default)]
-struct RebuiltCallsite(OnceLock<Metadata<'static>>);
+struct RebuiltCallsite {
+    metadata: OnceLock<Metadata<'static>>,
+    is_wanted: Mutex<Option<bool>>,
+}
 
 impl callsite::Callsite for RebuiltCallsite {
-    /// The subscriber is asked for each event.
-    fn set_interest(&self, _: Interest) {}
+    fn set_interest(&self, interest: Interest) {
+        let is_wanted = !interest.is_never();
+        if lock(&self.is_wanted).replace(is_wanted) == Some(!is_wanted) {
+            FILTER_CHANGES.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 
     fn metadata(&self) -> &Metadata<'_> {
-        self.0.get().expect("it is set before the callsite is registered")
+        self.metadata.get().expect("it is set before the callsite is registered")
     }
 }

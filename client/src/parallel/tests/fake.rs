@@ -225,6 +225,7 @@ impl Fake {
             | FromClient::Lease(_)
             | FromClient::WantWorker
             | FromClient::Tree(..)
+            | FromClient::FilterAnswer(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
             | FromClient::ExpectedTasks(_)

@@ -408,6 +408,7 @@ impl Dispatcher {
             | FromClient::WantWorker
             | FromClient::Reader(FromReader::WantAddress(_))
             | FromClient::Tree(..)
+            | FromClient::FilterAnswer(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
             | FromClient::ExpectedTasks(_)

@@ -180,6 +180,11 @@ impl Shell {
                     self.forward_to_workers(from, *to, received);
                 }
             }
+            FromClient::FilterAnswer(worker, answer) => {
+                if session.is_some() {
+                    self.links.send_to_worker(*worker, ToWorker::FilterAnswer(*answer));
+                }
+            }
             FromClient::Reader(FromReader::WantAddress(of)) => {
                 if let Some(it) = session {
                     self.send_worker_address(Reader::Session(it), *of);
@@ -274,6 +279,7 @@ impl Shell {
             }
             FromWorker::WantArguments(wanted) => self.forward_arguments_request(worker, wanted),
             FromWorker::Tree(job, received) => self.forward_to_program(worker, job, received),
+            FromWorker::FilterQuestion(job, question) => self.ask_program(worker, job, question),
             FromWorker::WantLink { job } => self.arrange_direct_link(worker, job),
             FromWorker::WantCredential { job, request } => {
                 self.issue_credential(worker, job, request);

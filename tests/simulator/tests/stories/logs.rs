@@ -92,7 +92,7 @@ fn only_the_worker_running_a_task_may_log_for_it() {
 fn error_is_forwarded_after_a_flood_of_warnings() {
     let mut leader = running();
     let long = |level| TaskMessage::Line(Line::new(level, &"x".repeat(4000), &[]));
-    assert!(says(&mut leader, 1, vec![long(Level::Warn); 100]).len() < 100);
+    assert!(says(&mut leader, 1, vec![long(Level::Warn); 800]).len() < 800);
     assert!(says(&mut leader, 1, vec![long(Level::Error)]).contains(&long(Level::Error)));
 }
 
@@ -100,19 +100,19 @@ fn error_is_forwarded_after_a_flood_of_warnings() {
 fn log_lines_over_the_limit_are_dropped_and_counted() {
     let mut leader = running();
     let long = || line(&"x".repeat(4000));
-    let heard = says(&mut leader, 1, (0..100).map(|_| long()).collect());
+    let heard = says(&mut leader, 1, (0..600).map(|_| long()).collect());
     let count = heard.len();
     assert!(
-        (50..80).contains(&count),
-        "only some of the 100 long lines should be forwarded, but {count} were"
+        (500..530).contains(&count),
+        "only some of the 600 long lines should be forwarded, but {count} were"
     );
     let (lines, forgotten, _) = stored_notes(&leader);
     assert!(
-        lines.len() < 70 && lines.len() as u64 + forgotten == 100,
+        lines.len() < 70 && lines.len() as u64 + forgotten == 600,
         "each line should be either stored or counted as dropped; {} were stored",
         lines.len()
     );
-    let missing = 100 - count as u32;
+    let missing = 600 - count as u32;
     let heard = says(&mut leader, 1, vec![long(), TaskMessage::Dropped(5)]);
     assert_eq!(heard, [TaskMessage::Dropped(missing + 1), TaskMessage::Dropped(5)]);
     says(&mut leader, 1, vec![long()]);

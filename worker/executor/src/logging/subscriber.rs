@@ -9,15 +9,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::event::{Callsite, Entry, Event, VALUE_BYTES_MAX, Value};
-use allhands_common::hash_map::{HashMap, HashSet};
+use allhands_common::hash_map::HashMap;
 use allhands_common::wire::note::Level;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
+use tracing::subscriber::Interest;
 use tracing::{Metadata, Subscriber};
 use tracing_core::span::Current;
 
-use super::callsites;
+use super::filter;
 
 thread_local! {
     /// The spans that this thread has entered, the innermost last.
@@ -26,7 +27,6 @@ thread_local! {
 
 pub(super) struct ForwardingSubscriber {
     level: LevelFilter,
-    disabled: HashSet<u32>,
     spans: Mutex<HashMap<Id, OpenSpan>>,
     last_id: AtomicU64,
 }
@@ -40,8 +40,8 @@ struct OpenSpan {
 }
 
 impl ForwardingSubscriber {
-    pub(super) fn new(level: LevelFilter, disabled: HashSet<u32>) -> Self {
-        Self { level, disabled, spans: Mutex::default(), last_id: AtomicU64::new(0) }
+    pub(super) fn new(level: LevelFilter) -> Self {
+        Self { level, spans: Mutex::default(), last_id: AtomicU64::new(0) }
     }
 
     fn spans(&self) -> MutexGuard<'_, HashMap<Id, OpenSpan>> {
@@ -54,8 +54,12 @@ fn innermost() -> Option<Id> {
 }
 
 impl Subscriber for ForwardingSubscriber {
+    fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+        if *metadata.level() <= self.level { filter::register(metadata) } else { Interest::never() }
+    }
+
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() <= self.level && !self.disabled.contains(&callsites::id_of(metadata))
+        *metadata.level() <= self.level && filter::is_wanted(metadata)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -142,7 +146,11 @@ impl Subscriber for ForwardingSubscriber {
 }
 
 fn entry(metadata: &Metadata<'_>, values: Vec<(usize, Value)>) -> Entry {
-    let callsite = Callsite {
+    Entry { callsite: describe(metadata), values }
+}
+
+pub(super) fn describe(metadata: &Metadata<'_>) -> Callsite {
+    Callsite {
         name: metadata.name().into(),
         target: metadata.target().into(),
         level: match *metadata.level() {
@@ -156,8 +164,7 @@ fn entry(metadata: &Metadata<'_>, values: Vec<(usize, Value)>) -> Entry {
         line: metadata.line(),
         module_path: metadata.module_path().map(Into::into),
         field_names: metadata.fields().iter().map(|field| field.name().into()).collect(),
-    };
-    Entry { callsite, values }
+    }
 }
 
 #[derive(Default)]

@@ -13,16 +13,19 @@ use std::time::{Duration, Instant};
 
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
-use allhands_common::wire::note::{Level, Line, NOTES_MAX, TaskMessage};
+use allhands_common::wire::note::{Allowance, Level, Line, NOTES_MAX, TaskMessage};
 
 use super::threads::Executor;
 
 /// The interval between sends.
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The rate limit for lines of this process, and the most that are buffered. Each level has [its
-/// share](allhands_common::wire::note::Level::share_of) of it.
+/// The rate limit for lines of this process.
 const LINES_PER_SECOND_MAX: usize = 400;
+
+/// The most lines in a burst, and the most that are buffered. Each level has [its
+/// share](Level::share_of) of it.
+const BURST_LINES_MAX: usize = 4000;
 
 /// The most tasks with buffered progress.
 const BUFFERED_PROGRESS_MAX: usize = NOTES_MAX / 2 - 1;
@@ -44,8 +47,8 @@ struct State {
     progress: SortedMap<StartedTaskRef, (u64, u64)>,
     /// The last task that lost a line, and the number of dropped lines.
     dropped: Option<(StartedTaskRef, u32)>,
-    /// The start of the current one-second window, and the lines in it.
-    rate_window: Option<(Instant, usize)>,
+    second_began_at: Option<Instant>,
+    allowance: Allowance<LINES_PER_SECOND_MAX, BURST_LINES_MAX>,
     sender: Option<Thread>,
 }
 
@@ -141,13 +144,11 @@ impl State {
     /// Counts a line if the limits allow it, and returns whether they do.
     fn admit_line(&mut self, level: Level) -> bool {
         let now = Instant::now();
-        let (since, lines) = match self.rate_window {
-            Some((since, lines)) if since.elapsed() < Duration::from_secs(1) => (since, lines),
-            Some(_) | None => (now, 0),
-        };
-        let fits = lines.max(self.lines.len()) < level.share_of(LINES_PER_SECOND_MAX);
-        self.rate_window = Some((since, lines + usize::from(fits)));
-        fits
+        if let seconds @ 1.. = (now - *self.second_began_at.get_or_insert(now)).as_secs() {
+            self.second_began_at = Some(now);
+            self.allowance.renew(seconds);
+        }
+        self.lines.len() < level.share_of(BURST_LINES_MAX) && self.allowance.try_spend(level, 1)
     }
 
     fn is_empty(&self) -> bool {

@@ -23,6 +23,7 @@ use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
+use allhands_common::wire::log_filter::FilterQuestion;
 use allhands_common::wire::note::{Level, Line, PRINTED_FIELD};
 use allhands_os::cell::{Running, monotonic_us};
 use allhands_os::own_threads;
@@ -75,6 +76,11 @@ thread_local! {
 /// Makes `executor` available to the tasks of this process.
 pub(super) fn set_executor(executor: &Arc<Executor>) {
     _ = EXECUTOR.set(Arc::clone(executor));
+}
+
+/// Sends `question` to the program, from any thread. Returns `false` if no answer can come.
+pub(crate) fn ask_program(question: FilterQuestion) -> bool {
+    EXECUTOR.get().is_some_and(|executor| executor.ask_program(question))
 }
 
 impl CurrentTask {

@@ -16,7 +16,9 @@ use std::thread::{self, JoinHandle, ThreadId};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
+use allhands_common::wire::executor::LOG_FILTER_VERSION;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef, ToExecutor};
+use allhands_common::wire::log_filter::FilterQuestion;
 use allhands_os::cell::Cell;
 use allhands_os::{futexes, own_threads};
 use rustix::process::Pid;
@@ -33,7 +35,7 @@ use super::waiters::Waiters;
 use crate::collect::OutcomeCollector;
 use crate::link::{Link, Reader};
 use crate::subprocesses::SubprocessMonitor;
-use crate::{environment, exit_with, panics, program, watch};
+use crate::{environment, exit_with, logging, panics, program, watch};
 
 /// The number of threads at which growing the kernel's futex table pays off. It can be reached
 /// because each blocked task keeps a thread.
@@ -68,12 +70,15 @@ pub(super) struct Executor {
     input: Mutex<WorkerInput>,
     /// Whether a dedicated thread reads the worker's messages.
     has_reader_thread: AtomicBool,
+    /// Whether the worker knows that tasks want to hear of their cancellation.
+    listens_for_cancel: AtomicBool,
     /// Task threads beside the first, blocked or not.
     spawned_threads: AtomicU32,
     has_several_lanes: bool,
     /// Whether a task has the process to itself. While it is blocked, further loads are given back.
     is_exclusive: bool,
     worker: WorkerId,
+    worker_version: u16,
 }
 
 /// The reading end of the socket, and the batches received through it.
@@ -111,7 +116,7 @@ pub(crate) fn run_on_this_thread(link: Link, worker: Pid) -> io::Result<()> {
 }
 
 fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
-    let Link { reader, writer, cell, worker, lanes, is_exclusive } = link;
+    let Link { reader, writer, cell, worker, worker_version, lanes, is_exclusive } = link;
     panics::install();
     let executor = Arc::new(Executor {
         cell,
@@ -128,10 +133,12 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
         subprocesses: SubprocessMonitor::new(),
         input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
         has_reader_thread: AtomicBool::new(lanes > 1),
+        listens_for_cancel: AtomicBool::new(lanes > 1),
         spawned_threads: AtomicU32::new(0),
         has_several_lanes: lanes > 1,
         is_exclusive: is_exclusive && lanes == 1,
         worker,
+        worker_version,
     });
     tasks::set_executor(&executor);
     if executor.has_several_lanes {
@@ -294,15 +301,27 @@ impl Executor {
     /// Starts the reader thread, so that a running task is notified of its cancellation. If that
     /// fails, the task is notified later.
     pub(super) fn listen_for_cancel(self: &Arc<Self>) {
-        if self.has_reader_thread.load(Ordering::Relaxed) {
+        if self.listens_for_cancel.load(Ordering::Relaxed) {
             return;
         }
         match self.start_reader() {
-            Ok(()) => self.outcomes.send_message(FromExecutor::Listening),
+            Ok(()) => {
+                self.listens_for_cancel.store(true, Ordering::Relaxed);
+                self.outcomes.send_message(FromExecutor::Listening);
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot start the thread that reads the worker's messages");
             }
         }
+    }
+
+    /// Sends `question` to the program. Returns `false` if no answer can come.
+    pub(super) fn ask_program(self: &Arc<Self>, question: FilterQuestion) -> bool {
+        let can_ask = self.worker_version >= LOG_FILTER_VERSION && self.start_reader().is_ok();
+        if can_ask {
+            self.outcomes.send_message(FromExecutor::FilterQuestion(question));
+        }
+        can_ask
     }
 
     /// Reads until the worker says stop.
@@ -344,6 +363,7 @@ impl Executor {
             ToExecutor::AwaitedOutcome(given) => self.waiters.deliver(&given),
             ToExecutor::NotReady { awaited } => self.waiters.notify_not_ready(awaited),
             ToExecutor::BatchesCommitted { batches } => self.waiters.release_committed(batches),
+            ToExecutor::FilterAnswer(answer) => logging::receive_answer(answer),
             ToExecutor::Cancel { task } => self.waiters.cancel(task),
             ToExecutor::Stop | ToExecutor::Welcome { .. } => {
                 return Err(io::Error::other(

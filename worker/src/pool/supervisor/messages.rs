@@ -14,6 +14,7 @@ use allhands_common::wire::executor::{
     FromExecutor, OLDEST_EXECUTOR_VERSION, OutcomePart, Outcomes, StartedTaskRef, SubmittedBatch,
 };
 use allhands_common::wire::history::{Observation, truncate_text};
+use allhands_common::wire::log_filter::{CALLSITE_BYTES_MAX, FilterQuestion};
 use allhands_common::wire::note::{NOTES_MAX, Note, TaskMessage};
 use allhands_common::wire::worker::ChildCall;
 
@@ -129,6 +130,16 @@ impl Supervisor {
                     })
                     .await;
                 }
+            }
+            FromExecutor::FilterQuestion(question) => {
+                if question.callsite.len() > CALLSITE_BYTES_MAX {
+                    return Err(format!(
+                        "the executor described a callsite in more than {CALLSITE_BYTES_MAX} \
+                         bytes; this is a bug in allhands"
+                    ));
+                }
+                let question = FilterQuestion { executor: self.handle.executor, ..question };
+                self.emit(ExecutorEvent::FilterQuestion(self.handle.job.get(), question)).await;
             }
             FromExecutor::Listening => self.emit(ExecutorEvent::SubscribedToCancel).await,
             FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { awaited }).await,

@@ -18,7 +18,9 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{LOOKUPS_FIELD, Level, Line, Note, PRINTED_FIELD, TaskMessage};
+use allhands_common::wire::note::{
+    Allowance, LOOKUPS_FIELD, Level, Line, Note, PRINTED_FIELD, TaskMessage,
+};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
@@ -40,6 +42,9 @@ const JOBS_MAX: usize = 64;
 /// The rate limit for task messages to one client. Excess messages are dropped. This bounds the
 /// memory that a stalled client can tie up until its lease ends.
 const FORWARDED_BYTES_PER_SECOND_MAX: usize = 256 << 10;
+
+/// The most bytes in a burst: a few hundred lines from each of a few dozen tasks.
+const FORWARDED_BURST_BYTES_MAX: usize = 2 << 20;
 
 /// The messages of tasks, by job.
 #[derive(Debug, Default)]
@@ -67,8 +72,7 @@ struct JobMessages {
 pub(in crate::dispatch) struct MessageBudget {
     /// Start of the current second.
     window_start: Instant,
-    /// Bytes counted in the current second.
-    window_bytes: usize,
+    allowance: Allowance<FORWARDED_BYTES_PER_SECOND_MAX, FORWARDED_BURST_BYTES_MAX>,
     /// A pending `Dropped` note. It counts the lines that the rate limit has discarded, and names
     /// the task of the last such line.
     dropped_note: Option<Note>,
@@ -77,16 +81,11 @@ pub(in crate::dispatch) struct MessageBudget {
 impl MessageBudget {
     /// Counts `note` if it is within the limit for its level, and returns whether it is.
     fn try_spend(&mut self, now: Instant, note: &Note) -> bool {
-        if now.since(self.window_start).as_secs() >= 1 {
+        if let seconds @ 1.. = now.since(self.window_start).as_secs() {
             self.window_start = now;
-            self.window_bytes = 0;
+            self.allowance.renew(seconds);
         }
-        let bytes = self.window_bytes + note.bytes();
-        let fits = bytes <= note.level().share_of(FORWARDED_BYTES_PER_SECOND_MAX);
-        if fits {
-            self.window_bytes = bytes;
-        }
-        fits
+        self.allowance.try_spend(note.level(), note.bytes())
     }
 }
 

@@ -36,6 +36,7 @@ impl Dispatcher {
             | FromWorker::InventoryPart(_)
             | FromWorker::WantProgram { .. }
             | FromWorker::Tree(..)
+            | FromWorker::FilterQuestion(..)
             | FromWorker::WantLink { .. }
             | FromWorker::WantPartner(_)
             | FromWorker::WantCredential { .. }

@@ -29,7 +29,7 @@ pub(crate) const CLIENT: SessionId = SessionId([1; 16]);
 /// The links of the two clients.
 const FIRST: LinkId = LinkId(1);
 const OTHER: LinkId = LinkId(2);
-const WORKER: WorkerId = WorkerId(7);
+pub(crate) const WORKER: WorkerId = WorkerId(7);
 
 const CHUNK: usize = CHUNK_BYTES as usize;
 
@@ -67,7 +67,7 @@ pub(crate) fn program(bytes: &[u8]) -> Program {
 pub(crate) struct Rig {
     pub(crate) shell: Shell,
     pub(crate) client: UnboundedReceiver<ToClient>,
-    worker: UnboundedReceiver<ToWorker>,
+    pub(crate) worker: UnboundedReceiver<ToWorker>,
     dir: TempDir,
 }
 
