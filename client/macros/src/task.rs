@@ -249,6 +249,7 @@ impl TaskGenerator<'_> {
         };
         quote! {
             #[allow(dead_code, non_camel_case_types, clippy::too_many_arguments)]
+            #[allow(clippy::multiple_bound_locations)]
             impl #name {
                 #[doc = #doc]
                 #[inline]

@@ -3,7 +3,6 @@
 //! A subscriber's filter cannot be read. So the first use of each callsite in this process asks the
 //! program, and waits for the answer. `tracing` then caches that in the callsite.
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use allhands_calls::event::Inquiry;
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::ExecutorId;
+use allhands_common::net::random;
 use allhands_common::wire::log_filter::{FilterAnswer, FilterQuestion};
 use tracing::Metadata;
 use tracing::subscriber::Interest;
@@ -55,7 +55,7 @@ pub(super) fn is_wanted(metadata: &Metadata<'_>) -> bool {
     if let Some(is_wanted) = state().callsites.get(&id).map_or(Some(true), |known| *known) {
         return is_wanted;
     }
-    let token = RandomState::new().hash_one(&id);
+    let Ok(token) = random::bytes().map(u64::from_le_bytes) else { return true };
     let (sender, answered) = channel();
     state().questions.insert(token, (id.clone(), sender));
     let inquiry = Inquiry { callsite: describe(metadata), is_span: metadata.is_span() };
