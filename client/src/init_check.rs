@@ -12,8 +12,8 @@ use allhands_os::{command_line, env_snapshot};
 use allhands_session::libraries;
 use allhands_session::program::SCRIPT;
 
+use crate::elf_image::ElfImage;
 use crate::error::{Error, ErrorKind, Result};
-use crate::function::entry::is_in_shared_library;
 
 /// The paths of this binary's `#[allhands::test]` functions.
 #[linkme::distributed_slice]
@@ -49,9 +49,9 @@ pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
     let by_a_test = || TESTS.first().map(|path| test_arguments(path));
     let arguments = EXECUTOR_ARGUMENTS.get().cloned().or_else(by_a_test);
     let Some(arguments) = arguments else {
-        return Err(Error::new(match is_in_shared_library() {
-            true => ErrorKind::InSharedLibrary,
-            false => ErrorKind::NotInitialised,
+        return Err(Error::new(match ElfImage::current() {
+            Some(_) => ErrorKind::NotInitialised,
+            None => ErrorKind::InSharedLibrary,
         }));
     };
     if SCRIPT.get().is_none() {

@@ -47,6 +47,7 @@
 
 mod cluster;
 mod context;
+mod elf_image;
 mod entry_point;
 mod env_settings;
 mod error;
