@@ -12,6 +12,7 @@ use allhands_os::{command_line, env_snapshot};
 use allhands_session::libraries;
 use allhands_session::program::SCRIPT;
 
+use crate::elf_image::ElfImage;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The paths of this binary's `#[allhands::test]` functions.
@@ -47,7 +48,12 @@ pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
     }
     let by_a_test = || TESTS.first().map(|path| test_arguments(path));
     let arguments = EXECUTOR_ARGUMENTS.get().cloned().or_else(by_a_test);
-    let arguments = arguments.ok_or_else(|| Error::new(ErrorKind::NotInitialised))?;
+    let Some(arguments) = arguments else {
+        return Err(Error::new(match ElfImage::current() {
+            Some(_) => ErrorKind::NotInitialised,
+            None => ErrorKind::InSharedLibrary,
+        }));
+    };
     if SCRIPT.get().is_none() {
         libraries::record_loaded();
         command_line::set(&arguments);
