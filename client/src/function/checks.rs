@@ -30,6 +30,18 @@ impl<S: ?Sized, T: ?Sized> Implies<T> for S {
     type Same = T;
 }
 
+/// Only `T` implements it. The compiler reports a failed bound on `T` for the call, and again for an
+/// argument whose type names `T`. It does not for an `impl Is<T>`.
+pub trait Is<T> {
+    fn itself(self) -> T;
+}
+
+impl<T> Is<T> for T {
+    fn itself(self) -> T {
+        self
+    }
+}
+
 /// Declares a trait that every type implements for each `T` that has the bound.
 macro_rules! check {
     ($(#[$attribute:meta])* $name:ident<T $(: ?$sized:ident)?>: $bound:path) => {

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::checks::check;
+use super::checks::{Is, check};
 use super::delayed::Delayed;
 use super::entry::{self, Entry, Marker, WrappedFunction};
 use super::registry::{Task, state_of};
@@ -33,11 +33,13 @@ use crate::payload::{ArgWriter, EncodeError};
 /// let lengths: Vec<_> = borrowed(text.split(' ')).dist_bridge().map(|word| word.len()).collect()?;
 /// # Ok::<(), allhands::Error>(())
 /// ```
-pub fn borrowed<I, B>(items: I) -> B
+pub fn borrowed<I>(
+    items: impl Is<I>,
+) -> <I::Item as SerdeReference<I::Item>>::Then<Borrowed<I::IntoIter>>
 where
-    I: IntoIterator<Item: SerdeReference<I::Item, Then<Borrowed<I::IntoIter>> = B>>,
+    I: IntoIterator<Item: SerdeReference<I::Item>>,
 {
-    I::Item::then(Borrowed(items.into_iter()))
+    I::Item::then(Borrowed(items.itself().into_iter()))
 }
 
 check! {

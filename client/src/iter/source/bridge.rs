@@ -7,7 +7,7 @@ use std::str::{Lines, SplitWhitespace};
 
 use serde::Serialize;
 
-use super::{IntoDistIterator, LoopOver, SerdeItems, Source};
+use super::{IntoDistIterator, SerdeItems, Source};
 use crate::function::checks::Implies;
 use crate::function::items::{Borrowed, Form, Lendable};
 use crate::iter::chain::{Chain, Indexed, Piece, Task};
@@ -16,24 +16,48 @@ use crate::parallel::pieces::exact_len;
 
 /// Starts a loop over any iterator or collection. If its items are references, wrap it in
 /// [`borrowed`](crate::borrowed).
-pub trait DistBridge: IntoIterator + Sized {
+pub trait DistBridge: Sized {
+    /// What serde must be able to copy, unless [`borrowed`](crate::borrowed) has checked that.
+    #[doc(hidden)]
+    type Unchecked;
+
+    /// A [`DistIter`] over the items.
+    type Loop
+    where
+        Later<Self>: SerdeItems<Self::Unchecked>;
+
     /// Like rayon's `par_bridge`, but keeps the order. Items are read as tasks end, so they may be
     /// endless.
-    fn dist_bridge(self) -> LoopOver<Later<Self>, Self::Item, OwnedItems<Self>>
+    fn dist_bridge(self) -> <Later<Self> as SerdeItems<Self::Unchecked>>::Then<Self::Loop>
     where
-        Later<Self>: SerdeItems<Self::Item>,
+        Later<Self>: SerdeItems<Self::Unchecked>;
+}
+
+// The bound `SerdeItems` is on the method, because the compiler explains it better there.
+impl<I: IntoIterator> DistBridge for I {
+    type Unchecked = I::Item;
+    type Loop
+        = DistIter<OwnedItems<I>>
+    where
+        Later<Self>: SerdeItems<I::Item>;
+
+    fn dist_bridge(self) -> <Later<Self> as SerdeItems<I::Item>>::Then<Self::Loop>
+    where
+        Later<Self>: SerdeItems<I::Item>,
     {
         <Later<Self>>::then(Bridge::start(self.into_iter()))
     }
 }
 
-// The bound `SerdeItems` is on the method, because the compiler explains it better there.
-impl<I: IntoIterator> DistBridge for I {}
+impl<I: Iterator<Item: Lendable>> DistBridge for Borrowed<I> {
+    type Unchecked = ();
+    type Loop = DistIter<Bridge<I, <I::Item as Lendable>::Form>>;
 
-impl<I: Iterator<Item: Lendable>> Borrowed<I> {
-    /// Starts a loop over the references, as [`DistBridge`] does over owned items.
-    pub fn dist_bridge(self) -> DistIter<Bridge<I, <I::Item as Lendable>::Form>> {
-        Bridge::start(self.0)
+    fn dist_bridge(self) -> <Later<Self> as SerdeItems<()>>::Then<Self::Loop>
+    where
+        Later<Self>: SerdeItems<()>,
+    {
+        <Later<Self>>::then(Bridge::start(self.0))
     }
 }
 

@@ -10,11 +10,11 @@
 //!
 //! | step | operands | meaning |
 //! |---|---|---|
-//! | below [`COPY`] | | copy that many bytes, and then one word with its change |
-//! | [`COPY`] | | copy that many bytes |
-//! | [`KNOWN_CHANGE`] | a byte | the next word changes by the earlier `NEW_CHANGE` with this hash |
-//! | [`NEW_CHANGE`] | signed | the next word changes by this much more than the last one |
-//! | [`JUMP`] | two lengths, signed | copy bytes, take literals, and move in the base |
+//! | below `COPY` | | copy that many bytes, and then one word with its change |
+//! | `COPY` | | copy that many bytes |
+//! | `KNOWN_CHANGE` | a byte | the next word changes by the earlier `NEW_CHANGE` with this hash |
+//! | `NEW_CHANGE` | signed | the next word changes by this much more than the last one |
+//! | `JUMP` | two lengths, signed | copy bytes, take literals, and move in the base |
 //!
 //! Operands are LEB128, and signed ones zigzag. All this is part of the protocol.
 
