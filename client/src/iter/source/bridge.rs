@@ -45,7 +45,7 @@ impl<I: IntoIterator> DistBridge for I {
     where
         Later<Self>: SerdeItems<I::Item>,
     {
-        <Later<Self>>::then(Bridge::start(self.into_iter()))
+        Self::then(Bridge::start(self.into_iter()))
     }
 }
 
@@ -57,7 +57,7 @@ impl<I: Iterator<Item: Lendable>> DistBridge for Borrowed<I> {
     where
         Later<Self>: SerdeItems<()>,
     {
-        <Later<Self>>::then(Bridge::start(self.0))
+        Self::then(Bridge::start(self.0))
     }
 }
 
