@@ -69,6 +69,12 @@ fn command_ends_after_the_processes_that_still_work_for_it() {
 }
 
 #[test]
+fn list_with_carriage_returns_alone_is_one_value_with_a_warning() {
+    let (_, out, errors) = try_script(r"printf 'a\rb\r' >list; parallel echo :::: list");
+    assert_eq!((&*out, errors.matches("`tr ").count()), ("a\rb\r\n", 1), "{errors}");
+}
+
+#[test]
 fn name_that_the_header_lacks_is_told() {
     let line = "parallel --header : -C, 'echo ${A} {a} {b.} {1}' :::";
     let (_, _, errors) = try_script(&format!("{line} a,b 1,2"));

@@ -44,6 +44,8 @@ pub(super) struct Reader<R> {
     start: usize,
     read_at: Instant,
     has_ended: bool,
+    /// Whether the last value has carriage returns but no newline, as a whole list of an old Mac has.
+    pub(super) has_unsplit_lines: bool,
 }
 
 impl<R: Read> Reader<R> {
@@ -59,6 +61,7 @@ impl<R: Read> Reader<R> {
             start: 0,
             read_at: Instant::now(),
             has_ended: false,
+            has_unsplit_lines: false,
         }
     }
 
@@ -77,11 +80,8 @@ impl<R: Read> Reader<R> {
                 }
                 None if self.has_ended && rest.is_empty() => return Ok(None),
                 None if self.has_ended => {
-                    ensure!(
-                        self.separator == 0 || !rest.trim_ascii_end().contains(&b'\r'),
-                        "its lines end with a carriage return alone, as on old Macs: convert it \
-                         with `tr '\\r' '\\n'`"
-                    );
+                    self.has_unsplit_lines =
+                        self.separator != 0 && rest.trim_ascii_end().contains(&b'\r');
                     (rest, rest.len())
                 }
                 None => {
@@ -198,7 +198,6 @@ mod tests {
     fn what_is_no_list_is_refused() {
         assert!(values(&b"a\0b\0"[..], b'\n').unwrap_err().to_string().contains("-0"));
         assert!(values(&b"\xff\xfea"[..], b'\n').unwrap_err().to_string().contains("UTF-16"));
-        assert!(values(&b"a\rb\r"[..], b'\n').unwrap_err().to_string().contains("`tr "));
         assert!(values(io::repeat(b'a'), b'\n').unwrap_err().to_string().contains("16 MiB"));
     }
 }

@@ -14,6 +14,7 @@ use std::vec;
 use anyhow::{Context, ensure};
 
 use super::reader::{Reader, Value};
+use crate::output;
 
 #[derive(Debug)]
 pub(super) enum Source {
@@ -114,7 +115,16 @@ impl Stream {
             Self::Values { rest, started, .. } => {
                 Ok(rest.next().map(|bytes| Value { bytes, read_at: *started }))
             }
-            Self::File { name, reader, .. } => reader.next().with_context(|| failure(name)),
+            Self::File { name, reader, .. } => {
+                let value = reader.next().with_context(|| failure(name));
+                if std::mem::take(&mut reader.has_unsplit_lines) {
+                    output::notice(format_args!(
+                        "warning: {name} has carriage returns without newlines, which do not end a \
+                         value. If they should, convert it with `tr '\\r' '\\n'`"
+                    ));
+                }
+                value
+            }
         }
     }
 
