@@ -1,4 +1,4 @@
-"""Measures `allhands parallel` beside xargs and GNU parallel, and prints a table of the manual.
+"""Measures `allhands parallel` beside xargs and GNU parallel, for the page on performance.
 
     python bench/commands.py ALLHANDS [--commands 10000] [--rounds 3] [--no-peers]
 
