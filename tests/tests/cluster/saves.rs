@@ -77,7 +77,9 @@ pub(crate) fn look_fetches_the_files_so_far_and_leaves_the_job_running() {
         user.open_gate();
         output(&mut user.allhands(&["collect", &job]));
         assert_eq!([user.read("log"), user.read("peek/log")], ["one\ntwo\nthree\n", "my notes"]);
-        assert_eq!(user.jobs().len(), 1, "{:?}", user.jobs());
+        // Earlier tests have used this cluster too, but no look has begun a job.
+        let newest = user.jobs().iter().filter_map(|job| job["job"].as_u64()).max();
+        assert_eq!(newest, job.parse().ok(), "{:?}", user.jobs());
     });
 }
 
@@ -341,13 +343,18 @@ pub(crate) fn program_never_starts_from_a_torn_file_or_from_two_epochs() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse::<u64>().unwrap());
     let mut delays = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
     let mut replacements = Vec::new();
-    for _ in 0..2 {
+    let found = || fs::read_to_string(user.gates.path().join("found")).unwrap();
+    // A busy machine saves less often, so further rounds wait longer, until a start finds a save.
+    for (round, patience) in [1, 1, 3, 9].into_iter().enumerate() {
+        if round >= 2 && !found().trim().is_empty() {
+            break;
+        }
         let job = detach(&user, &flags, script);
         for _ in 0..3 {
             let worker = user.take_pid("worker");
             let mut delay = [0];
             delays.fill(&mut delay);
-            std::thread::sleep(Duration::from_millis(2000 + 30 * u64::from(delay[0])));
+            std::thread::sleep(Duration::from_millis(2000 + 30 * u64::from(delay[0])) * patience);
             let name = lose(&dev, worker);
             replacements.push(dev.start_again(&name));
         }
@@ -355,7 +362,7 @@ pub(crate) fn program_never_starts_from_a_torn_file_or_from_two_epochs() {
         output(&mut user.allhands(&["cancel", "--kill", &job]));
         run(&mut user.allhands(&["logs", "--follow", &job]));
     }
-    let found = fs::read_to_string(user.gates.path().join("found")).unwrap();
+    let found = found();
     for start in found.lines().filter(|line| !line.is_empty()) {
         let epochs: Vec<_> = start.split(' ').collect();
         assert_eq!(epochs, [epochs[0]; 6], "seed {seed}:\n{found}");
