@@ -1,3 +1,5 @@
+//! Tests of writing the job log, and of resuming from it.
+
 use std::fs;
 
 use tempfile::TempDir;

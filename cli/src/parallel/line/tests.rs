@@ -1,3 +1,5 @@
+//! Tests of the commands that a line gives.
+
 use std::fs;
 use std::io::Write;
 use std::os::fd::AsRawFd;

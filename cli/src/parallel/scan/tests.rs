@@ -1,3 +1,5 @@
+//! Tests of what is found in shell text.
+
 use std::ffi::OsStr;
 
 use super::*;
