@@ -70,6 +70,7 @@ use allhands_common::wire::client::{KeepRequest, Offer};
 use allhands_common::wire::report::Exit;
 #[cfg(feature = "embedded")]
 use allhands_server::cache::{CacheHit, Lookup};
+#[cfg(feature = "embedded")]
 use allhands_variables::ALLHANDS_CACHE;
 use tokio::sync::{Notify, mpsc, watch};
 

@@ -78,7 +78,8 @@ pub struct ExecutorCommand {
     pub environment: Environment,
     /// Whether the cluster records a job history, for which executors describe their calls.
     pub has_history: bool,
-    /// The directory of the result cache, where executors find their [spools](spool).
+    /// The directory of the result cache, where executors find their
+    /// [spools](allhands_store::spool).
     pub cache: Option<PathBuf>,
 }
 

@@ -2,9 +2,9 @@
 //!
 //! A small edit moves most code and most names, and so changes an address every few bytes. But
 //! addresses that were close together change by the same amount. So a patch says only where the
-//! next changed word of 32 bits is, and both sides [predict](Predictor) the change.
+//! next changed word of 32 bits is, and both sides predict the change.
 //!
-//! A patch begins with the start and the length of its [window] in the base, each a little-endian
+//! A patch begins with the start and the length of its *window* in the base, each a little-endian
 //! `u64`. Three zstd frames follow: *steps*, *operands* and *literals*. Each step is one byte. It
 //! adds to the chunk, and advances as far in the window:
 //!
