@@ -16,6 +16,7 @@ PATIENCE_SECONDS = 600
 UP = "allhands up --cloud aws"
 PROGRAM = "$BUILT/plain/bin/python program.py"
 OWN_TYPE, OTHER_TYPE = ("c7g.4xlarge", "c7i.4xlarge") if IS_ARM else ("c7i.4xlarge", "c7g.4xlarge")
+BURSTABLE_TYPE = "t4g.large" if IS_ARM else "t3.large"
 
 
 def eventually(condition):

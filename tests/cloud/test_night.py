@@ -1,7 +1,7 @@
 """The laptop is closed, and a program or a detached job goes on."""
 
 from hosts import own_hosts
-from laptop import OWN_TYPE, PROGRAM, UP, eventually
+from laptop import BURSTABLE_TYPE, OWN_TYPE, PROGRAM, UP, eventually
 
 SECOND_TYPE = "m" + OWN_TYPE[1:]
 SOLD_OUT_TYPE = "r" + OWN_TYPE[1:]
@@ -54,9 +54,10 @@ def test_named_run_outlives_the_workers_and_then_the_coordinator(ec2, laptop):
     ec2.failures = {"start_instances": "InsufficientInstanceCapacity"}
     assert "give another --coordinator-type" in laptop.run("allhands up", code=1)
     ec2.failures = {}
-    said = laptop.run(f"allhands up --workers 1 --coordinator-type {OWN_TYPE}")
+    said = laptop.run(f"allhands up --workers 1 --coordinator-type {BURSTABLE_TYPE}")
     assert "could not be saved" not in said
-    assert ec2.instances("coordinator")[0].instance_type == OWN_TYPE
+    assert f"a busy {BURSTABLE_TYPE} costs extra" in said
+    assert ec2.instances("coordinator")[0].instance_type == BURSTABLE_TYPE
     laptop.run(f"{PROGRAM} sweep 8; allhands down")
 
 

@@ -11,6 +11,7 @@ use super::command::{FORBIDDEN_CODE, SPOT_ROLE_CODE, code_of, once_visible};
 use super::tags::{CLUSTER_TAG, NAME_TAG, cluster_filter, tag_query, tag_specifications};
 use crate::directory;
 use crate::launch::cloud::{Lifetime, Machine, Order, Shortage};
+use crate::output::notice;
 
 /// EC2 takes 1,000, but recommends fewer.
 const IDS_PER_REQUEST_MAX: usize = 200;
@@ -161,6 +162,15 @@ pub(super) fn start(aws: &Aws, machine: &Machine, new_type: Option<&str>) -> any
     if let Some(name) = new_type.filter(|name| *name != machine.machine_type) {
         let arguments = ["--instance-id", &machine.id, "--instance-type", &format!("Value={name}")];
         aws.change("ec2 modify-instance-attribute", &arguments)?;
+        // Choosing them here would need a permission that existing logins lack.
+        if has_credits(name) {
+            notice(format_args!(
+                "warning: a busy {name} costs extra if it has unlimited credits. To keep to its \
+                 price: aws ec2 modify-instance-credit-specification --region {} \
+                 --instance-credit-specifications InstanceId={},CpuCredits=standard",
+                aws.account.region, machine.id
+            ));
+        }
     }
     let machine_type = new_type.unwrap_or(&machine.machine_type);
     aws.order::<Value>("ec2 start-instances", &["--instance-ids", &machine.id], "@")
