@@ -93,6 +93,7 @@ check! {
         note = "derive `serde::Serialize` and `serde::Deserialize`, or enable the feature `serde` \
             of the type's crate",
         note = "or send what the value is made from, such as its path or its index",
+        note = "serde takes arrays of at most 32 elements: use a `Vec`",
         note = "for a mapped file, write `Shared::<[u8]>::open(path)?`"
     )]
     SerdeArguments<T>: Args

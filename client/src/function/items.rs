@@ -65,6 +65,7 @@ check! {
             of the type's crate. A type parameter needs the bound `allhands::Arg`",
         note = "or let each process build its own, as for trait objects: see \
             `allhands::PerProcess`",
+        note = "serde takes arrays of at most 32 elements: use a `Vec`",
         note = "for a mapped file, write `Shared::<[u8]>::open(path)?`",
         note = "for a lock's guard, capture what it guards: `capture!([rows = *guard] |item| …)`",
         note = "a progress bar, a channel or an open file stays in the program: use it in \

@@ -30,6 +30,9 @@ macro_rules! check_of_items {
                 note = "or send what the value is made from, such as its path or its index",
                 note = "for references, write `borrowed(items).dist_bridge()`. For `&mut` chunks \
                     of a slice, write `slice.dist_chunks_mut(size)`",
+                note = "for a `Result`, handle the error before the loop. For trait objects, loop \
+                    over their indices, and capture an `allhands::PerProcess`",
+                note = "serde takes arrays of at most 32 elements: use a `Vec`",
                 note = "for a mapped file, write `Shared::<[u8]>::open(path)?`"
             )]
             $name<T>: Arg

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
     note = "in place of a reference, return an owned value, or write `allhands::borrowed(items)` \
          or `delayed(|value: T| value.method())`",
     note = "for a `Result` whose error lacks serde's traits, end a loop with `try_collect`",
+    note = "serde takes arrays of at most 32 elements: use a `Vec`",
     note = "for a mapped file, write `Shared::<[u8]>::open(path)?`"
 )]
 pub trait Arg: Serialize + DeserializeOwned + 'static {}

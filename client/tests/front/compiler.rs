@@ -169,7 +169,14 @@ fn value_that_cannot_travel_gives_one_error_with_its_type_and_the_cure() {
                 && shown.contains("serde"),
             "the error should name the type and the cure:\n{shown}"
         );
-        assert!(!function.contains("mapped_file") || shown.contains("Shared::<[u8]>::open"));
+        for (fault, cure) in [
+            ("mapped_file", "Shared::<[u8]>::open"),
+            ("long_array", "at most 32 elements"),
+            ("fallible_items", "handle the error"),
+            ("trait_objects", "PerProcess"),
+        ] {
+            assert!(!function.contains(fault) || shown.contains(cure), "{shown}");
+        }
         for internal in ["iter::source", "iter::captures", "function::", "payload::", "__allhands"]
         {
             assert!(!shown.contains(internal), "the error should not name `{internal}`:\n{shown}");

@@ -9,6 +9,12 @@ struct Job(u32);
 
 struct BigJob(Vec<u8>);
 
+/// It can travel, but not in every container.
+#[derive(Clone, Copy, serde::Serialize, serde::Deserialize)]
+struct JobId(u8);
+
+trait AnyKindOfJob {}
+
 /// Like `memmap2::Mmap`.
 struct MappedJobs;
 
@@ -366,4 +372,29 @@ fn result_of_generic_task() {
     fn task<AnyJob: Default>() -> AnyJob {
         AnyJob::default()
     }
+}
+
+fn long_array_as_item(v: Vec<[JobId; 64]>) -> Done {
+    v.dist_iter().map(|ids| ids[0].0).sum::<u8>()?;
+    Ok(())
+}
+
+fn long_array_captured(ids: [JobId; 64]) -> Done {
+    (0..9).into_dist_iter().map(capture!([ids] |n: usize| ids[n].0)).sum::<u8>()?;
+    Ok(())
+}
+
+fn long_array_as_result() -> Done {
+    (0..9).into_dist_iter().map(|n| [JobId(n); 64]).collect::<Vec<_>>()?;
+    Ok(())
+}
+
+fn fallible_items(v: Vec<std::io::Result<JobId>>) -> Done {
+    v.into_iter().dist_bridge().map(|id| id.unwrap().0).sum::<u8>()?;
+    Ok(())
+}
+
+fn trait_objects(v: Vec<Box<dyn AnyKindOfJob>>) -> Done {
+    v.dist_iter().map(|_| 1).sum::<u8>()?;
+    Ok(())
 }
