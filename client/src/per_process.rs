@@ -12,6 +12,8 @@ use allhands_common::sorted::SortedMap;
 use allhands_session::thread::random_id;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
+use crate::elf_image::ElfImage;
+use crate::error::NotInExecutable;
 use crate::function::entry::Entry;
 use crate::function::items::{WrapperOf, wrapper_entry};
 use crate::function::{NoCapture, Value};
@@ -130,6 +132,26 @@ fn kept_slot<T: Send + Sync + 'static>(offset: u64, id: Id, siblings: usize) -> 
     slot
 }
 
+/// The entries that a shared library has encoded, by their addresses. Its loops run only in this
+/// process, under `n_jobs(1)`.
+static LIBRARY_ENTRIES: Mutex<SortedMap<u64, &Entry>> = Mutex::new(SortedMap::new());
+
+fn offset_of(entry: &'static Entry) -> Result<u64, NotInExecutable> {
+    if ElfImage::current().is_some() {
+        return Ok(entry.name()?.offset);
+    }
+    let address = std::ptr::from_ref(entry).addr() as u64;
+    LIBRARY_ENTRIES.lock().unwrap_or_else(PoisonError::into_inner).insert(address, entry);
+    Ok(address)
+}
+
+fn entry_at(offset: u64) -> Option<&'static Entry> {
+    if ElfImage::current().is_some() {
+        return Entry::resolve(FunctionName { module: 0, offset }).ok();
+    }
+    LIBRARY_ENTRIES.lock().unwrap_or_else(PoisonError::into_inner).get(&offset).copied()
+}
+
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "PerProcess")]
 struct Recipe<P, A> {
@@ -143,7 +165,7 @@ struct Recipe<P, A> {
 impl<T, A: Serialize> Serialize for PerProcess<T, A> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let function = self.entry.type_name();
-        let offset = self.entry.name().map_err(ser::Error::custom)?.offset;
+        let offset = offset_of(self.entry).map_err(ser::Error::custom)?;
         if canonical::is_encoding_canonical() {
             // A cache key should outlive this build, but closures differ only in their offsets.
             let offset = function.contains("{{closure}}").then_some(offset);
@@ -159,10 +181,10 @@ impl<'de, T: Send + Sync + 'static, A: Deserialize<'de>> Deserialize<'de> for Pe
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let Recipe { function, arguments, offset, id, siblings } =
             Recipe::<String, A>::deserialize(deserializer)?;
-        let found = Entry::resolve(FunctionName { module: 0, offset }).ok();
-        let entry = found.filter(|entry| entry.type_name() == function).ok_or_else(|| {
-            de::Error::custom(format!("a `PerProcess` of {function} comes from another build"))
-        })?;
+        let entry =
+            entry_at(offset).filter(|entry| entry.type_name() == function).ok_or_else(|| {
+                de::Error::custom(format!("a `PerProcess` of {function} comes from another build"))
+            })?;
         let value = kept_slot(offset, id, siblings);
         Ok(Self { id, arguments, entry, value, siblings: Siblings::Reported(siblings) })
     }

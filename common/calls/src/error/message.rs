@@ -87,7 +87,7 @@ impl fmt::Display for Kind {
                  run them in copies of a Rust program. Move the loop into a program that has \
                  #[allhands::main], and run that as a command; or export the function for one \
                  item, and call it with `allhands.Parallel` in Python. To run the loop in this \
-                 process, add `.with_options(Parallel::new().n_jobs(1))`",
+                 process, add `.with_options(Parallel::new().n_jobs(1))`, and leave out `put`",
             ),
             Self::InExecutor => f.write_str(
                 "cannot open a cluster inside a task: call `Parallel` or `submit` directly; they \
