@@ -9,7 +9,7 @@
 //! | `command` | finds out what a command line needs on a worker |
 //! | `submit` | makes the job |
 //! | `driver` | is the call's function, which the worker's own `allhands` runs |
-//! | `chunk`, `follow` | encode the program's output, and print it |
+//! | `follow` | prints the program's output |
 //! | `files`, `summary` | decide where the program's files go, and say what has become of them |
 //! | `saved`, `look` | fetch them from a save, also into the folder of `collect --now` |
 //! | `links` | finds the links in the folder that the program cannot write through |
