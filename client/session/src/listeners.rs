@@ -22,6 +22,9 @@ pub(crate) use self::events::is_wanted;
 /// dropped. It has room for a burst that the leader lets through.
 const QUEUED_NOTES_MAX: usize = 8192;
 
+/// The target of the lines that have none of their own.
+const TASK_TARGET: &str = "allhands::task";
+
 const DROPS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The callbacks of a session, and the thread that prints the tasks' output.
@@ -56,7 +59,7 @@ impl DroppedLines {
         if let lines @ 1.. = std::mem::take(&mut self.unreported) {
             self.reported_at = Some(Instant::now());
             tracing::warn!(
-                target: "allhands::task",
+                target: TASK_TARGET,
                 "{lines} log lines were dropped, because tasks log too fast"
             );
         }
@@ -189,11 +192,11 @@ fn log_notes(notes: &mut [Note]) {
 /// Emits a task's log line as a `tracing` event.
 pub fn emit_log_line(line: &Line, text: &std::fmt::Arguments<'_>) {
     match line.level {
-        Level::Error => tracing::error!(target: "allhands::task", "{text}"),
-        Level::Warn => tracing::warn!(target: "allhands::task", "{text}"),
-        Level::Info => tracing::info!(target: "allhands::task", "{text}"),
-        Level::Debug => tracing::debug!(target: "allhands::task", "{text}"),
-        Level::Trace => tracing::trace!(target: "allhands::task", "{text}"),
+        Level::Error => tracing::error!(target: TASK_TARGET, "{text}"),
+        Level::Warn => tracing::warn!(target: TASK_TARGET, "{text}"),
+        Level::Info => tracing::info!(target: TASK_TARGET, "{text}"),
+        Level::Debug => tracing::debug!(target: TASK_TARGET, "{text}"),
+        Level::Trace => tracing::trace!(target: TASK_TARGET, "{text}"),
     }
 }
 

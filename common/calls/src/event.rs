@@ -3,10 +3,9 @@
 //! An event travels in the last field of an ordinary log line, so that workers and coordinators of
 //! any release pass it on. The text of that line is for the job's history, and for `listen`.
 
-use std::sync::atomic::AtomicU32;
+pub mod filter;
 
 use allhands_common::codec;
-use allhands_common::wire::log_filter::CALLSITE_BYTES_MAX;
 use allhands_common::wire::note::{EVENT_FIELD, LINE_BYTES_MAX, Level, Line};
 use serde::{Deserialize, Serialize};
 
@@ -16,38 +15,30 @@ const EVENT_BYTES_MAX: usize = 3 << 10;
 /// A longer value of a field is cut off.
 pub const VALUE_BYTES_MAX: usize = 1 << 10;
 
-/// How often this program's subscriber has changed its mind about a callsite of its tasks.
-pub static FILTER_CHANGES: AtomicU32 = AtomicU32::new(0);
-
-/// The callsite that an executor [asks about](allhands_common::wire::log_filter).
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Inquiry {
-    pub callsite: Callsite,
-    pub is_span: bool,
+/// Cuts the text of a field to [`VALUE_BYTES_MAX`].
+pub fn shortened(text: &str) -> String {
+    cut(text, VALUE_BYTES_MAX)
 }
 
-impl Inquiry {
-    /// Returns `None` if it is too large.
-    pub fn encode(&self) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
-        codec::encode(self, &mut bytes).ok()?;
-        (bytes.len() <= CALLSITE_BYTES_MAX).then_some(bytes)
+/// Returns at most `bytes` of `text`, and marks a cut.
+fn cut(text: &str, bytes: usize) -> String {
+    const MARK: &str = "…";
+    if text.len() <= bytes {
+        return text.into();
     }
-
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        codec::decode(bytes).ok()
-    }
+    let Some(end) = bytes.checked_sub(MARK.len()) else { return String::new() };
+    format!("{}{MARK}", &text[..text.floor_char_boundary(end)])
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Event {
     /// The spans have their ids, and the outermost comes first.
     Tracing { event: Entry, spans: Vec<(u64, Entry)> },
-    /// The message is the text of the line.
-    Log(Callsite),
+    /// The message is the text of the line, and the fields are the record's keys and values.
+    Log(Entry),
 }
 
-/// An event or a span.
+/// An event, a span or a record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     pub callsite: Callsite,
@@ -65,6 +56,31 @@ pub struct Callsite {
     pub line: Option<u32>,
     pub module_path: Option<String>,
     pub field_names: Vec<String>,
+}
+
+impl Callsite {
+    /// This is all that a logger's filter sees of a record.
+    pub fn of_target(target: &str, level: Level) -> Self {
+        Self {
+            name: String::new(),
+            target: target.into(),
+            level,
+            file: None,
+            line: None,
+            module_path: None,
+            field_names: Vec::new(),
+        }
+    }
+
+    pub const fn log_level(&self) -> log::Level {
+        match self.level {
+            Level::Error => log::Level::Error,
+            Level::Warn => log::Level::Warn,
+            Level::Info => log::Level::Info,
+            Level::Debug => log::Level::Debug,
+            Level::Trace => log::Level::Trace,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -86,19 +102,25 @@ pub enum Value {
 }
 
 impl Event {
-    /// Makes the line that carries this event. If the event is too large, it loses its spans, and
-    /// after that only the text is sent.
+    /// Makes the line that carries this event. If the event is too large, it loses its spans or
+    /// its keys and values, and after that only the text is sent.
     pub fn into_line(mut self, text: &str) -> Line {
         let mut encoded = self.encode();
-        if let (None, Self::Tracing { spans, .. }) = (&encoded, &mut self) {
-            spans.clear();
+        if encoded.is_none() {
+            match &mut self {
+                Self::Tracing { spans, .. } => spans.clear(),
+                Self::Log(record) => {
+                    (record.values, record.callsite.field_names) = (vec![], vec![])
+                }
+            }
             encoded = self.encode();
         }
-        let (Self::Tracing { event: Entry { callsite, .. }, .. } | Self::Log(callsite)) = self;
+        let (Self::Tracing { event: entry, .. } | Self::Log(entry)) = self;
+        let callsite = entry.callsite;
         let mut line = Line::new(callsite.level, "", &[("target", &callsite.target)]);
         line.fields.extend(encoded.map(|event| (EVENT_FIELD.into(), event)));
         let room = LINE_BYTES_MAX.saturating_sub(line.bytes());
-        line.text = text[..text.floor_char_boundary(room)].into();
+        line.text = cut(text, room);
         line
     }
 

@@ -174,7 +174,7 @@ table! {
         /// The named paths that tasks also find in their worker's home, as a hex-encoded list. Each
         /// has two items: its path relative to the program's home, and its real path.
         ALLHANDS_HOME_PATHS,
-        /// The most verbose log level that tasks forward to the program.
+        /// The most verbose levels that tasks log for the program, and the version of its filter.
         ALLHANDS_LOG,
         /// A digest of a call's variables, files and initializer, for the cache keys of its own
         /// calls.

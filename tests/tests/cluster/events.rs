@@ -109,63 +109,33 @@ pub(crate) fn task_may_install_its_own_subscriber() {
     assert!(std::fs::read_to_string(path).unwrap().contains("for the file"));
 }
 
-/// The argument that makes this executable run a task that logs many lines with the crate that the
-/// next argument names.
+/// The argument that makes this executable run a task that logs many lines.
 pub(crate) const AS_TALKER: &str = "talker";
 
 const LINES: usize = 900;
 
-struct PrintsText;
-
-impl log::Log for PrintsText {
-    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
-        metadata.target() == "pictures"
-    }
-
-    fn log(&self, record: &log::Record<'_>) {
-        if self.enabled(record.metadata()) {
-            println!("{}", record.args());
-        }
-    }
-
-    fn flush(&self) {}
-}
-
-fn talk_with_log() {
-    (0..LINES).for_each(|n| log::debug!(target: "pictures", "picture {n} is done"));
-}
-
 /// The events that nobody wants are far more than the limit on lines.
-fn talk_with_tracing() {
+fn talk() {
     for n in 0..LINES {
         (0..100).for_each(|_| debug!(target: "other", "is not wanted"));
         debug!(target: "pictures", "picture {n} is done");
     }
 }
 
-pub(crate) fn be_talker(with: &str) {
-    let call = if with == "log" {
-        log::set_logger(&PrintsText).unwrap();
-        log::set_max_level(log::LevelFilter::Debug);
-        delayed(talk_with_log)()
-    } else {
-        let subscriber = tracing_subscriber::fmt().without_time().with_ansi(false);
-        subscriber.with_level(false).with_target(false).with_env_filter("pictures=debug").init();
-        delayed(talk_with_tracing)()
-    };
-    Parallel::new().run([call]).unwrap();
+pub(crate) fn be_talker() {
+    let subscriber = tracing_subscriber::fmt().without_time().with_ansi(false);
+    subscriber.with_level(false).with_target(false).with_env_filter("pictures=debug").init();
+    Parallel::new().run([delayed(talk)()]).unwrap();
 }
 
 pub(crate) fn hundreds_of_lines_arrive_as_they_were_written() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let written: String = (0..LINES).map(|n| format!("picture {n} is done\n")).collect();
     for cluster in [None, Some(("ALLHANDS_CLUSTER", dev.dir()))] {
-        for with in ["log", "tracing"] {
-            let mut program = Command::new(std::env::current_exe().unwrap());
-            let (code, out, errors) = run(program.args([AS_TALKER, with]).envs(cluster));
-            assert_eq!(code, Some(0), "the program should succeed: {errors}");
-            assert_eq!(out, written, "each line of `{with}` should arrive unchanged");
-        }
+        let mut program = Command::new(std::env::current_exe().unwrap());
+        let (code, out, errors) = run(program.arg(AS_TALKER).envs(cluster));
+        assert_eq!(code, Some(0), "the program should succeed: {errors}");
+        assert_eq!(out, written, "each line should arrive unchanged");
     }
 }
 

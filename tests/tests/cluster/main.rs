@@ -54,6 +54,7 @@ mod policy;
 mod printing;
 mod programs;
 mod record;
+mod records;
 mod recover;
 mod remote_arrays;
 mod renewal;
@@ -219,6 +220,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         events::task_may_install_its_own_subscriber,
         events::hundreds_of_lines_arrive_as_they_were_written,
         events::tasks_follow_a_filter_that_changes,
+        records::records_of_tasks_arrive_as_they_were_written,
         limits::tasks_keep_the_original_open_file_limit_of_their_worker,
         memory::tasks_that_do_not_fit_in_worker_memory_together_run_one_at_a_time,
         memory::only_the_task_that_exceeds_its_control_group_fails,
@@ -352,7 +354,8 @@ fn main() {
         environment::AS_COMPARER => return environment::be_comparer(),
         events::AS_LOGGER => return events::be_logger(),
         events::AS_FILE_LOGGER => return events::be_file_logger(&words[1]),
-        events::AS_TALKER => return events::be_talker(&words[1]),
+        events::AS_TALKER => return events::be_talker(),
+        records::AS_RECORDER => return records::be_recorder(&words[1]),
         events::AS_RELOADER => return events::be_reloader(),
         laptop::AS_PROGRAM => return laptop::be_program(&words[1]),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),

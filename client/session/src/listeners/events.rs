@@ -1,10 +1,10 @@
 //! Gives the program's subscriber or logger what a task has logged, as if it had run here.
 
-use std::sync::atomic::Ordering;
 use std::sync::{LazyLock, Mutex, OnceLock};
 use std::{array, error, fmt};
 
-use allhands_calls::event::{Callsite, Entry, Event, FILTER_CHANGES, Inquiry, Value};
+use allhands_calls::event::filter::{self, Inquiry};
+use allhands_calls::event::{Callsite, Entry, Event, Value};
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::TaskId;
 use allhands_common::wire::note::{Level, Line};
@@ -15,7 +15,7 @@ use tracing::span::EnteredSpan;
 use tracing::{Metadata, Span, dispatcher};
 use tracing_core::{Callsite as _, Interest, callsite};
 
-use super::{emit_log_line, lock};
+use super::{TASK_TARGET, emit_log_line, lock};
 
 /// `tracing` takes values only as an array. Further fields are left out.
 const FIELDS_MAX: usize = 64;
@@ -33,7 +33,7 @@ impl OpenSpans {
     pub(super) fn replay(&mut self, task: TaskId, event: Event, line: &Line) {
         let text = &line.text;
         if dispatcher::has_been_set() && self.task.is_none() {
-            let span = tracing::error_span!(target: "allhands::task", "task", id = %task);
+            let span = tracing::error_span!(target: TASK_TARGET, "task", id = %task);
             self.task = Some(span.entered());
         }
         match event {
@@ -47,7 +47,7 @@ impl OpenSpans {
             Event::Log(_) if log::max_level() == log::LevelFilter::Off => {
                 emit_log_line(line, &format_args!("{text}"));
             }
-            Event::Log(callsite) => log(&callsite, format_args!("{text}")),
+            Event::Log(record) => log(&record, format_args!("{text}")),
         }
     }
 
@@ -77,28 +77,55 @@ impl Drop for OpenSpans {
     }
 }
 
-fn log(callsite: &Callsite, message: fmt::Arguments<'_>) {
-    let level = match callsite.level {
-        Level::Error => log::Level::Error,
-        Level::Warn => log::Level::Warn,
-        Level::Info => log::Level::Info,
-        Level::Debug => log::Level::Debug,
-        Level::Trace => log::Level::Trace,
-    };
-    if level <= log::max_level() {
-        let mut record = log::Record::builder();
-        record.level(level).target(&callsite.target).module_path(callsite.module_path.as_deref());
-        record.file(callsite.file.as_deref()).line(callsite.line);
-        log::logger().log(&record.args(message).build());
+fn log(Entry { callsite, values }: &Entry, message: fmt::Arguments<'_>) {
+    let level = callsite.log_level();
+    if level > log::max_level() {
+        return;
+    }
+    let pairs = values.iter().filter_map(|(index, value)| {
+        Some((callsite.field_names.get(*index)?.as_str(), to_log_value(value)))
+    });
+    let pairs = Vec::from_iter(pairs);
+    let mut record = log::Record::builder();
+    record.level(level).target(&callsite.target).module_path(callsite.module_path.as_deref());
+    record.file(callsite.file.as_deref()).line(callsite.line);
+    log::logger().log(&record.key_values(&pairs).args(message).build());
+}
+
+fn to_log_value(value: &Value) -> log::kv::Value<'_> {
+    match value {
+        Value::Bool(value) => (*value).into(),
+        Value::I64(value) => (*value).into(),
+        Value::U64(value) => (*value).into(),
+        Value::F64(value) => (*value).into(),
+        Value::Str(value) => value.as_str().into(),
+        Value::Debug(value) => log::kv::Value::from_display(value),
+        // Only `tracing` makes these.
+        Value::I128(_) | Value::U128(_) | Value::Bytes(_) | Value::Error(_) | Value::Message(_) => {
+            log::kv::Value::from_debug(value)
+        }
     }
 }
 
-/// Whether the subscriber may ever want the callsite that an executor asks about.
+/// Whether the program may ever want the callsite that an executor asks about.
 pub(crate) fn is_wanted(inquiry: &[u8]) -> bool {
-    Inquiry::decode(inquiry).is_none_or(|Inquiry { callsite, is_span }| {
-        let rebuilt = rebuild(&callsite, if is_span { Kind::SPAN } else { Kind::EVENT });
-        lock(&rebuilt.is_wanted).unwrap_or(true)
-    })
+    let Some(Inquiry { mut callsite, kind }) = Inquiry::decode(inquiry) else { return true };
+    match kind {
+        filter::Kind::Event => subscriber_wants(&callsite, Kind::EVENT),
+        filter::Kind::Span => subscriber_wants(&callsite, Kind::SPAN),
+        filter::Kind::Record if filter::logger_wants(&callsite) => true,
+        // A logger may hand its records to a subscriber, whose answer depends on the open spans.
+        filter::Kind::Record => {
+            if log::max_level() == log::LevelFilter::Off {
+                callsite.target = TASK_TARGET.into();
+            }
+            dispatcher::has_been_set() && subscriber_wants(&callsite, Kind::EVENT)
+        }
+    }
+}
+
+fn subscriber_wants(callsite: &Callsite, kind: Kind) -> bool {
+    lock(&rebuild(callsite, kind).is_wanted).unwrap_or(true)
 }
 
 /// Calls `emit` with the metadata and values of `entry`, if the subscriber wants it.
@@ -193,7 +220,7 @@ impl callsite::Callsite for RebuiltCallsite {
     fn set_interest(&self, interest: Interest) {
         let is_wanted = !interest.is_never();
         if lock(&self.is_wanted).replace(is_wanted) == Some(!is_wanted) {
-            FILTER_CHANGES.fetch_add(1, Ordering::Relaxed);
+            filter::note_change();
         }
     }
 

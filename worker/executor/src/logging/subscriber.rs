@@ -8,7 +8,7 @@ use std::iter;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use allhands_calls::event::{Callsite, Entry, Event, VALUE_BYTES_MAX, Value};
+use allhands_calls::event::{Callsite, Entry, Event, VALUE_BYTES_MAX, Value, shortened};
 use allhands_common::hash_map::HashMap;
 use allhands_common::wire::note::Level;
 use tracing::field::{Field, Visit};
@@ -182,11 +182,6 @@ impl Values {
         }
         self.all.push((field.index(), value));
     }
-}
-
-fn shortened(text: &str) -> String {
-    let end = text.floor_char_boundary(VALUE_BYTES_MAX);
-    if end < text.len() { format!("{}…", &text[..end]) } else { text.into() }
 }
 
 impl Visit for Values {

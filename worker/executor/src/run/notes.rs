@@ -1,9 +1,10 @@
 //! Sends tasks' log lines and progress to the worker.
 //!
-//! Logging never blocks a task. Lines are buffered, and a separate thread sends them every
-//! [`SEND_INTERVAL`], or they go out before the task's outcome if that comes first. Lines beyond
-//! the buffer or the rate limit are dropped and counted, the least severe first. Only the latest
-//! progress of a task is sent, at the same interval, and none after the task has ended.
+//! A line is sent at once, so that it survives a crash. But each message costs the leader, so the
+//! lines of a flood are buffered. A separate thread sends them every [`SEND_INTERVAL`], or they go
+//! out before the task's next call or its outcome. Lines beyond the buffer or the rate limit are
+//! dropped and counted, the least severe first. Only the latest progress of a task is sent, with
+//! the lines or at the same interval, and none after the task has ended.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,8 +15,10 @@ use std::time::{Duration, Instant};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{Allowance, Level, Line, NOTES_MAX, TaskMessage};
+use rustix::process::{Pid, getpid};
 
 use super::threads::Executor;
+use crate::logging;
 
 /// The interval between sends.
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
@@ -27,12 +30,18 @@ const LINES_PER_SECOND_MAX: usize = 400;
 /// share](Level::share_of) of it.
 const BURST_LINES_MAX: usize = 4000;
 
+/// The limits for lines that are sent at once. Since each level has its share, an error is sent at
+/// once even after a flood of other lines.
+const PROMPT_LINES_PER_SECOND_MAX: usize = 12;
+const PROMPT_BURST_LINES_MAX: usize = 100;
+
 /// The most tasks with buffered progress.
 const BUFFERED_PROGRESS_MAX: usize = NOTES_MAX / 2 - 1;
 
 /// Unsent log lines and progress of this process's tasks.
-#[derive(Default)]
 pub(super) struct Notes {
+    /// A child that a task has forked has a copy of the socket, but must not write to it.
+    process: Pid,
     state: Mutex<State>,
     /// Held during a send, so that an ending task can wait until its lines are out without holding
     /// `state`.
@@ -49,20 +58,52 @@ struct State {
     dropped: Option<(StartedTaskRef, u32)>,
     second_began_at: Option<Instant>,
     allowance: Allowance<LINES_PER_SECOND_MAX, BURST_LINES_MAX>,
+    prompt_allowance: Allowance<PROMPT_LINES_PER_SECOND_MAX, PROMPT_BURST_LINES_MAX>,
     sender: Option<Thread>,
 }
 
 impl Notes {
-    /// Buffers a log line.
+    pub(super) fn new() -> Self {
+        Self {
+            process: getpid(),
+            state: Mutex::default(),
+            send_lock: Mutex::default(),
+            has_pending: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether this process is a child that a task has forked.
+    pub(super) fn is_inherited(&self) -> bool {
+        getpid() != self.process
+    }
+
+    /// Sends or buffers a log line.
     pub(super) fn push_line(&self, executor: &Arc<Executor>, task: StartedTaskRef, line: Line) {
+        if self.is_inherited() {
+            return logging::write_to_stderr(&line);
+        }
+        let level = line.level;
         let mut state = self.state();
-        if !state.admit_line(line.level) {
+        if !state.admit_line(level) {
             let before = state.dropped.map_or(0, |(_, lines)| lines);
             state.dropped = Some((task, before.saturating_add(1)));
-        } else {
-            state.lines.push((task, line));
+            return self.wake_sender(executor, state);
         }
-        self.wake_sender(executor, state);
+        state.lines.push((task, line));
+        if state.prompt_allowance.try_spend(level, 1) {
+            self.has_pending.store(true, Ordering::Relaxed);
+            drop(state);
+            self.flush(executor);
+        } else {
+            self.wake_sender(executor, state);
+        }
+    }
+
+    /// Sends the buffered lines, so that they precede what the task does next.
+    pub(super) fn flush_lines(&self, executor: &Executor) {
+        if self.has_pending.load(Ordering::Relaxed) && !self.is_inherited() {
+            self.flush_pending_lines(executor);
+        }
     }
 
     /// Records a task's progress.
@@ -90,8 +131,12 @@ impl Notes {
 
     #[cold]
     fn flush_for_task(&self, executor: &Executor, task: StartedTaskRef) {
-        let mut state = self.state();
-        state.progress.remove(&task);
+        self.state().progress.remove(&task);
+        self.flush_pending_lines(executor);
+    }
+
+    fn flush_pending_lines(&self, executor: &Executor) {
+        let state = self.state();
         let has_no_lines = state.lines.is_empty() && state.dropped.is_none();
         drop(state);
         if has_no_lines {
@@ -116,18 +161,12 @@ impl Notes {
 
     /// Wakes or starts the sender thread.
     fn wake_sender(&self, executor: &Arc<Executor>, mut state: MutexGuard<'_, State>) {
-        if self.has_pending.swap(true, Ordering::Relaxed) && state.sender.is_some() {
-            return;
-        }
+        self.has_pending.store(true, Ordering::Relaxed);
         match &state.sender {
             Some(sender) => sender.unpark(),
-            None => match start_sender(executor) {
-                Ok(sender) => state.sender = Some(sender),
-                // Lines are still sent when their task ends.
-                Err(error) => {
-                    tracing::warn!(%error, "cannot start the thread that sends tasks' log lines");
-                }
-            },
+            // If it cannot start, lines are still sent when their task ends. A warning would be
+            // another line.
+            None => state.sender = start_sender(executor).ok(),
         }
     }
 
@@ -147,6 +186,7 @@ impl State {
         if let seconds @ 1.. = (now - *self.second_began_at.get_or_insert(now)).as_secs() {
             self.second_began_at = Some(now);
             self.allowance.renew(seconds);
+            self.prompt_allowance.renew(seconds);
         }
         self.lines.len() < level.share_of(BURST_LINES_MAX) && self.allowance.try_spend(level, 1)
     }

@@ -242,6 +242,10 @@ impl Seat {
         self.running_task.store(place + 1, Ordering::Release);
     }
 
+    pub(super) fn is_running(&self, place: u32) -> bool {
+        self.running_task.load(Ordering::SeqCst) == place + 1
+    }
+
     /// Ends the running task for all its threads. If it has blocked, returns the lane that its own
     /// thread holds now.
     #[inline]
@@ -305,7 +309,7 @@ pub(super) struct TaskGuard<'a> {
 
 impl TaskGuard<'_> {
     fn if_running(self) -> Option<Self> {
-        (self.seat.running_task.load(Ordering::SeqCst) == self.task.position + 1).then_some(self)
+        self.seat.is_running(self.task.position).then_some(self)
     }
 
     #[cold]

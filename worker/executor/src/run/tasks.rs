@@ -224,6 +224,11 @@ impl TaskHandle {
         current().map(|current| current.handle()).or_else(|| ENTERED_TASK.with_borrow(Clone::clone))
     }
 
+    fn id(&self) -> StartedTaskRef {
+        let load_sequence = self.seat.active_load.load.sequence;
+        StartedTaskRef { load_sequence, position: self.index_in_load }
+    }
+
     /// Finds the task for which this thread acts: the task that it runs, the task whose context it
     /// has entered, or the only task that could have started it.
     fn of_thread() -> Result<Self, TaskCallError> {
@@ -494,10 +499,7 @@ pub fn current_token() -> Option<TaskToken> {
     let handle = TaskHandle::current_or_entered()?;
     let load = &handle.seat.active_load.load;
     Some(TaskToken {
-        started_task: StartedTaskRef {
-            load_sequence: load.sequence,
-            position: handle.index_in_load,
-        },
+        started_task: handle.id(),
         task: load.task(handle.index_in_load),
         first_run: load.first_run(handle.index_in_load),
         attempt: load.attempt(),
@@ -505,6 +507,33 @@ pub fn current_token() -> Option<TaskToken> {
         deadline: handle.deadline(),
         handle,
     })
+}
+
+/// Sends `line` for the task that this thread acts for, or for the only task that can have started
+/// the thread. Returns `false` if the line may not arrive, because there is no such task.
+pub(crate) fn log_for_thread(line: &Line) -> bool {
+    let Some(executor) = EXECUTOR.get() else { return false };
+    if let Some(task) = TaskHandle::current_or_entered() {
+        executor.notes.push_line(executor, task.id(), line.clone());
+        return true;
+    }
+    if own_threads::is_own() || executor.notes.is_inherited() {
+        return false;
+    }
+    let Ok([(seat, index_in_load)]) = <[_; 1]>::try_from(executor.seats.running_tasks(2)) else {
+        return false;
+    };
+    let task = TaskHandle { seat, index_in_load };
+    executor.notes.push_line(executor, task.id(), line.clone());
+    // The worker drops the lines of a task that has ended meanwhile.
+    task.seat.is_running(index_in_load)
+}
+
+/// Sends the lines that this process has buffered.
+pub(crate) fn flush_lines() {
+    if let Some(executor) = EXECUTOR.get() {
+        executor.notes.flush_lines(executor);
+    }
 }
 
 /// Prints a notice on the standard error of the program whose task this thread acts for.

@@ -128,7 +128,7 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
         is_native,
         may_reserve_process: lanes == 1,
         is_initialized: AtomicBool::new(false),
-        notes: Notes::default(),
+        notes: Notes::new(),
         rate_limit: RateLimit::default(),
         subprocesses: SubprocessMonitor::new(),
         input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
@@ -317,7 +317,9 @@ impl Executor {
 
     /// Sends `question` to the program. Returns `false` if no answer can come.
     pub(super) fn ask_program(self: &Arc<Self>, question: FilterQuestion) -> bool {
-        let can_ask = self.worker_version >= LOG_FILTER_VERSION && self.start_reader().is_ok();
+        let can_ask = self.worker_version >= LOG_FILTER_VERSION
+            && !self.notes.is_inherited()
+            && self.start_reader().is_ok();
         if can_ask {
             self.outcomes.send_message(FromExecutor::FilterQuestion(question));
         }

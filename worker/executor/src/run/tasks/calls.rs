@@ -175,6 +175,7 @@ fn submit_for(
     // If a subprocess was killed, this call could pass its truncated output to other tasks or into
     // the cache.
     load.exit_if_subprocess_killed(executor);
+    executor.notes.flush_lines(executor);
     executor.outcomes.send_message(FromExecutor::Submit(Box::new(submitted)));
     Ok((batch, call))
 }
