@@ -1,6 +1,6 @@
-//! An executor asks its program whether the filter there wants a callsite of `tracing` or `log`. The
-//! worker and the leader pass both messages on, and keep no record of them. If one of them cannot
-//! reach the next, it answers that the callsite is wanted.
+//! An executor asks its program whether the filter there wants a callsite of `tracing` or `log`.
+//! The worker and the leader pass both messages on, and keep no record of them. If one of them
+//! cannot reach the next, it answers that the callsite is wanted.
 
 use alloc::vec::Vec;
 
