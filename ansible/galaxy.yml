@@ -1,7 +1,7 @@
 ---
 namespace: allhands
 name: cluster
-version: 0.1.5
+version: 0.2.0
 readme: README.md
 authors:
   - the allhands maintainers
