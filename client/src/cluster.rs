@@ -15,7 +15,7 @@ pub use remote::RemoteBuilder;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_calls::error::Error as ClusterError;
@@ -25,6 +25,7 @@ use allhands_common::id::ClusterId;
 use allhands_common::net::host_port::{self, HostPort};
 pub use allhands_common::net::host_port::{ADDRESSES_FILE, CLIENT_IDENTITY as IDENTITY_FOLDER};
 use allhands_common::wire::note::Note;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_protocol::JobKind;
 use allhands_session::Session;
 use allhands_session::blobs::SessionBlobs;
@@ -43,7 +44,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 static DEFAULT_CLUSTER: Mutex<Option<Cluster>> = Mutex::new(None);
 
 pub(crate) fn default_cluster() -> MutexGuard<'static, Option<Cluster>> {
-    DEFAULT_CLUSTER.lock().unwrap_or_else(PoisonError::into_inner)
+    DEFAULT_CLUSTER.lock()
 }
 
 /// Ends the session with the default cluster ([`Cluster::from_env`]), and waits up to a few seconds

@@ -7,7 +7,7 @@
 use std::ffi::OsString;
 use std::marker::PhantomData;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_calls::arrays::{handles, mapping};
@@ -396,7 +396,7 @@ pub fn describe(script: Script, arguments: Vec<String>) {
 
 /// Names the job of the next session. By default it has the program's name.
 pub fn name_job(name: Option<String>) {
-    *JOB_NAME.lock().unwrap_or_else(PoisonError::into_inner) = name;
+    *JOB_NAME.lock() = name;
 }
 
 pub use allhands_executor::leave_stacks_to_interpreter;

@@ -5,10 +5,11 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use allhands_common::function::FunctionName;
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::Mutex;
 use allhands_session::thread::random_id;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
@@ -60,7 +61,7 @@ struct Token(Arc<()>);
 impl Siblings {
     fn join(entry: &'static Entry) -> Self {
         static TOKENS: Mutex<SortedMap<TypeId, Arc<()>>> = Mutex::new(SortedMap::new());
-        let mut tokens = TOKENS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tokens = TOKENS.lock();
         Self::Here(Arc::new(Token(Arc::clone(tokens.entry(Entry::type_id(entry)).or_default()))))
     }
 
@@ -121,7 +122,7 @@ fn builder_of(entry: &Entry) -> Option<Box<dyn Any>> {
 fn kept_slot<T: Send + Sync + 'static>(offset: u64, id: Id, siblings: usize) -> Slot<T> {
     type Recent = VecDeque<(Id, Arc<dyn Any + Send + Sync>)>;
     static KEPT: Mutex<SortedMap<u64, Recent>> = Mutex::new(SortedMap::new());
-    let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut kept = KEPT.lock();
     let recent = kept.entry(offset).or_default();
     let known = recent.iter().position(|(other, _)| *other == id).and_then(|at| recent.remove(at));
     let slot: Slot<T> = known.and_then(|(_, slot)| slot.downcast().ok()).unwrap_or_default();
@@ -141,7 +142,7 @@ fn offset_of(entry: &'static Entry) -> Result<u64, NotInExecutable> {
         return Ok(entry.name()?.offset);
     }
     let address = std::ptr::from_ref(entry).addr() as u64;
-    LIBRARY_ENTRIES.lock().unwrap_or_else(PoisonError::into_inner).insert(address, entry);
+    LIBRARY_ENTRIES.lock().insert(address, entry);
     Ok(address)
 }
 
@@ -149,7 +150,7 @@ fn entry_at(offset: u64) -> Option<&'static Entry> {
     if ElfImage::current().is_some() {
         return Entry::resolve(FunctionName { module: 0, offset }).ok();
     }
-    LIBRARY_ENTRIES.lock().unwrap_or_else(PoisonError::into_inner).get(&offset).copied()
+    LIBRARY_ENTRIES.lock().get(&offset).copied()
 }
 
 #[derive(Serialize, Deserialize)]

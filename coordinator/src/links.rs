@@ -1,7 +1,7 @@
 //! Accepts connections, and routes each link to the core loop or to the service for other
 //! coordinators, or refuses it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use allhands_authority::IntermediateAuthority;
@@ -20,6 +20,7 @@ use allhands_common::net::peer::PeerIdentity;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::driver::Scope;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
+use allhands_os::sync::Mutex;
 use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Semaphore;
 
@@ -78,7 +79,7 @@ impl Acceptor {
         // Throttle by the error's source, because the error itself includes a port number that
         // differs each time.
         let cause = error.source().unwrap_or(error).to_string();
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.refusals.lock();
         if refusals.throttle.should_log(&cause, Instant::now()) {
             let suppressed_warnings = std::mem::take(&mut refusals.unlogged);
             tracing::warn!(

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use allhands_common::bulk::{Bulk, HasBulk};
@@ -25,6 +25,7 @@ use allhands_common::program::{Piece, ProgramId};
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, NodeStatusView};
 use allhands_common::wire::members::Members;
 use allhands_history::{FileId, FileInfo};
+use allhands_os::sync::Mutex;
 use allhands_server::peers::{PeerResponse, Peers, certificate_name};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -197,7 +198,7 @@ impl QuicPeers {
 
     /// Records the address of a coordinator that may not have been given at start.
     pub(crate) fn learn_address(&self, node: NodeId, place: &str) {
-        let mut learned = self.learned_addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut learned = self.learned_addresses.lock();
         if learned.get(&node).is_none_or(|existing| existing.name() != place)
             && let Ok(place) = HostPort::new(place)
         {
@@ -219,13 +220,7 @@ impl QuicPeers {
     }
 
     fn address_of(&self, node: NodeId) -> Option<HostPort> {
-        let learned = || {
-            self.learned_addresses
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get(&node)
-                .cloned()
-        };
+        let learned = || self.learned_addresses.lock().get(&node).cloned();
         self.configured_addresses.get(&node).cloned().or_else(learned)
     }
 
@@ -233,7 +228,7 @@ impl QuicPeers {
     /// from their listening port, and other nodes from a random port. This is only a hint before
     /// the handshake, and grants no access.
     pub(crate) fn is_coordinator_port(&self, port: u16) -> bool {
-        let learned = self.learned_addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let learned = self.learned_addresses.lock();
         let mut places = self.configured_addresses.values().chain(learned.values());
         places.any(|place| {
             host_port::split_host_port(place.name()).is_ok_and(|(_, other)| other == port)
@@ -249,12 +244,12 @@ impl QuicPeers {
     /// The newest protocol that this coordinator and `node` share; `None` if they have had no link
     /// yet.
     pub(crate) fn protocol(&self, node: NodeId) -> Option<u16> {
-        self.protocols.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+        self.protocols.lock().get(&node).copied()
     }
 
     /// Logs, at a limited rate, when a peer stops or resumes answering.
     fn log_reachability(&self, node: NodeId, class: TrafficClass, result: Result<(), &PeerError>) {
-        let mut silence = self.silence_tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silence = self.silence_tracker.lock();
         let now = Instant::now();
         match result {
             Ok(()) => {
@@ -280,7 +275,7 @@ impl QuicPeers {
         node: NodeId,
         class: TrafficClass,
     ) -> (ConnectAttempt, Option<PeerLink>) {
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.lock();
         // Drop failed and closed connections, so that they are dialled again.
         connections.retain(|_, peer_connection| match peer_connection.connection.peek() {
             Some(Ok(connection)) => {
@@ -445,7 +440,7 @@ impl QuicPeers {
                 None => {
                     let opened = open_link(&connection, Purpose::Peer, BUILD_VERSION).await;
                     let (link, _) = opened.map_err(|error| unreachable(&chain(&error)))?;
-                    let mut protocols = protocols.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut protocols = protocols.lock();
                     protocols.insert(node, link.version());
                     link
                 }
@@ -458,8 +453,7 @@ impl QuicPeers {
             };
             match call.await {
                 Ok(Some(reply)) => {
-                    let mut connections =
-                        connections.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut connections = connections.lock();
                     if let Some(peer_connection) = connections.get_mut(&(node, class)) {
                         peer_connection.idle_links.push(Link::join(sender, receiver));
                     }

@@ -2,11 +2,11 @@
 //! process knows them.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_common::id::TokenSecret;
 use allhands_common::net::random;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_server::Requester;
 
 /// Limit on valid secrets. Beyond it the oldest is dropped.
@@ -54,7 +54,7 @@ impl Secrets {
     }
 
     fn lock_unexpired(&self) -> MutexGuard<'_, VecDeque<IssuedSecret>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let now = Instant::now();
         all.retain(|one| now < one.expires_at);
         all

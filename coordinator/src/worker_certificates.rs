@@ -1,10 +1,11 @@
 //! The certificates of connected workers, to find those that a worker fails to renew.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::net::peer::PeerIdentity;
 use allhands_common::trust::Expiry;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 /// The most certificates that are reported. If many workers fail, the cause is the same.
 const OVERDUE_SHOWN_MAX: usize = 16;
@@ -51,6 +52,6 @@ impl WorkerCertificates {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Tracked>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -3,9 +3,9 @@
 #![expect(unsafe_code, reason = "only the C library knows the exit status; see the block")]
 
 use std::ffi::{c_int, c_void};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands::interpreter::{self, Exit};
+use allhands_os::sync::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 
 use crate::fork::ProcessLocal;
@@ -18,7 +18,7 @@ const INTERRUPTED_STATUS: c_int = 130;
 static PENDING_EXIT: Mutex<Option<ProcessLocal<Option<String>>>> = Mutex::new(None);
 
 fn pending_exit() -> MutexGuard<'static, Option<ProcessLocal<Option<String>>>> {
-    PENDING_EXIT.lock().unwrap_or_else(PoisonError::into_inner)
+    PENDING_EXIT.lock()
 }
 
 /// Like `shutdown`, for an interrupted program. Python then kills itself with the signal, so there

@@ -1,8 +1,9 @@
 //! Registers Python functions with the cluster, and submits single calls of them.
 
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 use allhands::interpreter::{self, Alias, Cache, Codec, UntypedFunction, is_executor};
+use allhands_os::sync::Mutex;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use serde::{Deserialize, Serialize};
@@ -106,7 +107,7 @@ impl Function {
             }
             None
         } else {
-            let mut recent = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut recent = self.1.lock();
             recent.encode(options.py(), &shared, &mut parcels)?
         };
         let is_quick = key.is_empty()

@@ -1,10 +1,11 @@
 //! Jobs that outlive their program.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use allhands::{Cluster, JobId, interpreter};
+use allhands_os::sync::Mutex;
 use pyo3::prelude::*;
 
 use crate::error::{cluster_error, from_cluster_error};
@@ -31,14 +32,14 @@ impl Detached {
     }
 
     fn leave(&self, py: Python<'_>) -> PyResult<()> {
-        let job = self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let job = self.0.get()?.lock().take();
         job.map_or(Ok(()), |job| run_interruptibly(py, move || job.leave().map(drop)))
     }
 }
 
 impl Detached {
     pub(crate) fn cluster(&self) -> PyResult<Cluster> {
-        let job = self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner);
+        let job = self.0.get()?.lock();
         let left = || {
             cluster_error(format!(
                 "cannot submit to job {}: this program has detached from the job",
@@ -110,9 +111,9 @@ pub(crate) struct JobResults(ProcessLocal<Mutex<Receiver<Handle>>>);
 impl JobResults {
     fn next(&self, py: Python<'_>) -> PyResult<Option<Execution>> {
         let receiver = self.0.get()?;
-        let next = |time| match receiver.lock().map(|receiver| receiver.recv_timeout(time)) {
-            Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
-            ended => Ok(Some(ended.ok().and_then(Result::ok))),
+        let next = |time| match receiver.lock().recv_timeout(time) {
+            Err(RecvTimeoutError::Timeout) => Ok(None),
+            ended => Ok(Some(ended.ok())),
         };
         Ok(wait_interruptibly(py, None, next)?.flatten().map(Execution::new))
     }

@@ -1,8 +1,7 @@
 //! Lets a job's reported task total include the calls that the program has not submitted yet.
 
-use std::sync::{Mutex, PoisonError};
-
 use allhands::interpreter;
+use allhands_os::sync::Mutex;
 use pyo3::prelude::*;
 
 use crate::fork::ProcessLocal;
@@ -23,7 +22,7 @@ impl Plan {
 
     fn set(&self, total: Option<u64>) {
         if let Ok(plan) = self.0.get()
-            && let Some(plan) = &mut *plan.lock().unwrap_or_else(PoisonError::into_inner)
+            && let Some(plan) = &mut *plan.lock()
         {
             plan.set(total);
         }

@@ -1,12 +1,13 @@
 //! Sends the calls of one `Parallel` or `Executor.map`, and reads their outcomes.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
 
 use allhands::interpreter::trees::late_files::Writers;
 use allhands::interpreter::{self, ReadAhead, UntypedCall, UntypedRun, is_executor};
+use allhands_os::sync::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
 use pyo3::sync::MutexExt;
@@ -87,7 +88,7 @@ impl RunState {
 
 impl Run {
     fn state(&self, py: Python<'_>) -> PyResult<MutexGuard<'_, RunState>> {
-        Ok(self.0.get()?.lock_py_attached(py).unwrap_or_else(PoisonError::into_inner))
+        Ok(self.0.get()?.lock_with(|mutex| mutex.lock_py_attached(py)))
     }
 
     /// Runs `work`, which may wait for the cluster, with the GIL released.
@@ -97,7 +98,7 @@ impl Run {
         work: impl FnOnce(&mut RunState) -> PyResult<T> + Send,
     ) -> PyResult<T> {
         let state = self.0.get()?;
-        py.detach(|| work(&mut state.lock().unwrap_or_else(PoisonError::into_inner)))
+        py.detach(|| work(&mut state.lock()))
     }
 
     /// Appends a call if its arguments are plain values, which need no pickle, and returns whether
@@ -382,7 +383,7 @@ impl Run {
     fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let state = self.0.get()?;
         let wait = |time| {
-            let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = state.lock();
             Ok(state.run()?.wait(Some(time)).then_some(()))
         };
         Ok(wait_interruptibly(py, timeout, wait)?.is_some())

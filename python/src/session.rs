@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use allhands::interpreter::{self, Script};
 use allhands::{Cluster, Level, Line, TaskMessage};
+use allhands_os::sync::Mutex;
 use pyo3::prelude::*;
 
 use crate::error::from_cluster_error;
@@ -102,10 +102,9 @@ pub(crate) struct Lines(ProcessLocal<Mutex<Receiver<Line>>>);
 impl Lines {
     fn next(&self, py: Python<'_>) -> PyResult<Option<(String, LogFields)>> {
         let Ok(lines) = self.0.get() else { return Ok(None) };
-        let next = |time| match lines.lock().map(|lines| lines.recv_timeout(time)) {
-            Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
-            Ok(line) => Ok(Some(line.ok())),
-            Err(_) => Ok(Some(None)),
+        let next = |time| match lines.lock().recv_timeout(time) {
+            Err(RecvTimeoutError::Timeout) => Ok(None),
+            line => Ok(Some(line.ok())),
         };
         let line = wait_in_steps(py, None, Duration::MAX, next)?.flatten();
         Ok(line.map(|line| (line.text, line.fields)))

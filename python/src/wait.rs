@@ -1,11 +1,12 @@
 //! Waiting that Ctrl-C interrupts.
 
+use std::sync::OnceLock;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::sync::{Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use allhands::interpreter::is_executor;
+use allhands_os::sync::Mutex;
 use pyo3::prelude::*;
 
 use crate::error::{cluster_error, from_cluster_error};
@@ -81,10 +82,10 @@ pub(crate) fn run_interruptibly<T: Send + 'static>(
     let (sender, receiver) = sync_channel(1);
     thread::Builder::new().name("allhands-wait".into()).spawn(move || _ = sender.send(work()))?;
     let receiver = Mutex::new(receiver);
-    let wait = |time| match receiver.lock().map(|receiver| receiver.recv_timeout(time)) {
-        Ok(Ok(done)) => done.map(Some).map_err(from_cluster_error),
-        Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
-        Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => Err(cluster_error(
+    let wait = |time| match receiver.lock().recv_timeout(time) {
+        Ok(done) => done.map(Some).map_err(from_cluster_error),
+        Err(RecvTimeoutError::Timeout) => Ok(None),
+        Err(RecvTimeoutError::Disconnected) => Err(cluster_error(
             "a background thread of allhands has panicked; this is a bug in allhands",
         )),
     };

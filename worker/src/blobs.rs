@@ -14,7 +14,7 @@ mod window;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use allhands_common::blob::{BlobId, Content, FileRef};
 use allhands_common::chain::chain;
@@ -22,6 +22,7 @@ use allhands_common::failure::Cause;
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::ClusterId;
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::blobs::{OpenStoreError, ReadError, Store};
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::FileRange;
@@ -149,7 +150,7 @@ impl Blobs {
             LazyStore::Open(store) => return Ok(store.clone()),
             LazyStore::Unopened(config, opened) => (config, opened),
         };
-        let mut opened = opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut opened = opened.lock();
         if let Some(store) = &*opened {
             return Ok(store.clone());
         }
@@ -219,11 +220,11 @@ impl Blobs {
     }
 
     fn results(&self) -> MutexGuard<'_, ResultBlobs> {
-        self.0.results.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.results.lock()
     }
 
     fn kept(&self) -> MutexGuard<'_, KeptBlobs> {
-        self.0.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.kept.lock()
     }
 
     fn lend_blob(&self, id: BlobId, range: Range<u64>) -> Result<LentRange, Cause> {
@@ -318,7 +319,7 @@ impl Blobs {
     }
 
     fn files(&self) -> MutexGuard<'_, InPlaceFiles> {
-        self.0.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.files.lock()
     }
 }
 

@@ -27,7 +27,7 @@ mod reporter;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, BlobRef, chunks_covering};
 use allhands_common::chain::chain;
@@ -39,6 +39,7 @@ use allhands_common::trust::RevokedName;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_common::wire::driver::Grant;
 use allhands_common::wire::worker::{FromWorker, StoreInfo};
+use allhands_os::sync::Mutex;
 use allhands_store::blobs::Store;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::inquiry::FETCH_TIMEOUT;
@@ -295,7 +296,7 @@ impl DataPlane {
     /// Dials a node that wants chunks and cannot dial this worker. That node then asks over the new
     /// connection.
     pub(crate) fn dial(&self, by: Holder) {
-        let mut dialled = self.reverse_connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dialled = self.reverse_connections.lock();
         let is_there = match dialled.get(&by.node.name) {
             Some(Some(existing)) => existing.close_cause().is_none(),
             // It is being dialled.
@@ -312,7 +313,7 @@ impl DataPlane {
         let dialled = Arc::clone(&self.reverse_connections);
         self.fetcher.runtime.spawn(async move {
             let connection = transfer.dial(&endpoint, &by).await;
-            let mut dialled = dialled.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut dialled = dialled.lock();
             match connection {
                 Ok(connection) => _ = dialled.insert(by.node.name, Some(connection)),
                 Err(error) => {

@@ -9,10 +9,11 @@ use std::fs;
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::sorted::SortedMap;
 use allhands_os::disk::{Disk as _, RealDisk};
+use allhands_os::sync::Mutex;
 use allhands_store::tree::digest;
 use allhands_store::tree::stamp::User;
 
@@ -88,7 +89,7 @@ impl Users {
 
 impl UserIds {
     fn get_or_assign(&self, owner: &str) -> io::Result<u32> {
-        let mut assigned = self.assigned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut assigned = self.assigned.lock();
         if let Some(id) = assigned.get(owner) {
             return Ok(*id);
         }

@@ -8,9 +8,9 @@
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdout};
-use std::sync::{Mutex, PoisonError};
 
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
+use allhands_os::sync::Mutex;
 use anyhow::{Context, anyhow, bail, ensure};
 
 use self::builds::Builds;
@@ -404,7 +404,7 @@ fn report_failure(verb: &str, host: &Host, error: &anyhow::Error) {
 fn map_concurrently<T: Send, R: Send>(all: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let mut results: Vec<Option<R>> = all.iter().map(|_| None).collect();
     let queue = Mutex::new(all.into_iter().zip(&mut results));
-    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let next = || queue.lock().next();
     std::thread::scope(|scope| {
         for _ in 0..CONCURRENT_LOGINS_MAX {
             scope.spawn(|| {

@@ -1,7 +1,7 @@
 //! Writes the files of a [save](allhands_calls::outputs::save) into the user's folder.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use allhands::Cluster;
 use allhands::interpreter::open_kept_blob;
@@ -13,6 +13,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::JobId;
 use allhands_common::wire::saves::Save;
 use allhands_originals::{Keeper, Settings, finish_interrupted};
+use allhands_os::sync::Mutex;
 
 use super::files::common_folder;
 use super::summary;
@@ -125,6 +126,6 @@ fn write(
     receiver.allow(allowed);
     let unpacked = receiver.unpack_save(files, packs);
     receiver.tidy().iter().for_each(notice);
-    keeper.lock().unwrap_or_else(PoisonError::into_inner).close();
+    keeper.lock().close();
     unpacked
 }

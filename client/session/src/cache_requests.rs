@@ -1,12 +1,12 @@
 //! Requests to the result cache, and the callers that wait for the responses.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::caching::{CacheRequest, CacheResponse};
 use allhands_common::hash_map::HashMap;
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 use allhands_protocol::Event;
 
 use super::Session;
@@ -33,7 +33,7 @@ struct RequestTable {
 
 impl CacheRequests {
     fn table(&self) -> MutexGuard<'_, RequestTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     pub(super) fn take_events(&self) -> Vec<Event> {
@@ -90,7 +90,7 @@ impl Session {
                 return Err(Error::new(ErrorKind::Cache { cause }));
             };
             let woken = self.cache_requests.response_ready.wait_timeout(table, left);
-            table = woken.unwrap_or_else(PoisonError::into_inner).0;
+            table = woken.0;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Implements [`Caller`] for the session, so that a program's calls go through the session to the
 //! cluster.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
 use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::{OutcomeSource, Promise, ResultReference};
 use allhands_calls::submission::Submission;
+use allhands_os::sync::MutexGuard;
 
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;

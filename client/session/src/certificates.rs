@@ -1,12 +1,11 @@
 //! Warns a program's user about certificates without which the program soon cannot connect.
 
-use std::sync::{Mutex, PoisonError};
-
 use allhands_common::id::ClusterId;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::peer::PeerIdentity;
 use allhands_common::role::Role;
 use allhands_common::sorted::SortedSet;
+use allhands_os::sync::Mutex;
 
 use crate::notice::notice;
 
@@ -20,7 +19,7 @@ pub(crate) fn warn_if_expiring(identity: &Identity) {
     for expiry in identity.expiries().into_iter().chain(coordinators.map(PeerIdentity::expiry)) {
         let Some(warning) = expiry.warning() else { continue };
         let subject = (identity.subject().cluster, expiry.role_and_name().0);
-        if WARNED_ROLES.lock().unwrap_or_else(PoisonError::into_inner).insert(subject) {
+        if WARNED_ROLES.lock().insert(subject) {
             notice(warning);
         }
     }

@@ -3,9 +3,9 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use allhands_common::sorted::SortedSet;
+use allhands_os::sync::Mutex;
 use allhands_store::tree::Kind;
 pub use allhands_store::tree::checkpoints::containing;
 
@@ -64,7 +64,7 @@ pub(crate) fn advice(checkpoint: &Path, is_write: bool) -> String {
 /// Warns that a task has done `what`, once for reading and once for writing each checkpoint.
 pub(crate) fn warn(checkpoint: &'static Path, is_write: bool, what: impl FnOnce() -> String) {
     static WARNED: Mutex<SortedSet<(&Path, bool)>> = Mutex::new(SortedSet::new());
-    if WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert((checkpoint, is_write)) {
+    if WARNED.lock().insert((checkpoint, is_write)) {
         warning_queue::warn(format!("{}. {}", what(), advice(checkpoint, is_write)));
     }
 }

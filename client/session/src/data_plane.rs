@@ -12,7 +12,7 @@
 pub mod trees;
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError, mpsc as blocking};
+use std::sync::{Arc, mpsc as blocking};
 use std::time::Duration;
 
 use allhands_calls::arrays::mapping;
@@ -28,6 +28,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::spawn::JoinSet;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
+use allhands_os::sync::Mutex;
 use allhands_store::scratch::Directory;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::neighbours::Neighbours;
@@ -108,7 +109,7 @@ impl DataPlane {
         if self.session.has_ended() {
             return Err(Error::new(ErrorKind::Closed));
         }
-        let mut started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut started = self.started.lock();
         if let Some((holdings, _)) = &*started {
             return Ok(holdings.clone());
         }
@@ -156,7 +157,7 @@ impl DataPlane {
     /// Stops the threads.
     pub fn shut_down(&self) {
         self.trees.shut_down();
-        drop(self.started.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.started.lock().take());
     }
 }
 

@@ -5,8 +5,8 @@
 mod persistence;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::Mapping;
@@ -18,6 +18,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::admin::JobSummary;
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 use allhands_protocol::{AttachedJob, Event};
 
 use super::Session;
@@ -99,7 +100,7 @@ pub enum JobRequestError {
 
 impl DetachedJobs {
     fn table(&self) -> MutexGuard<'_, JobTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// The job's id, if it is open.
@@ -132,11 +133,11 @@ impl DetachedJobs {
                 return Err(JobRequestError::Ended(end.clone()));
             }
             table = match until.map(|until| until.saturating_duration_since(Instant::now())) {
-                None => self.changed.wait(table).unwrap_or_else(PoisonError::into_inner),
+                None => self.changed.wait(table),
                 Some(Duration::ZERO) => return Err(JobRequestError::TimedOut),
                 Some(left) => {
                     let waited = self.changed.wait_timeout(table, left);
-                    waited.unwrap_or_else(PoisonError::into_inner).0
+                    waited.0
                 }
             };
         }

@@ -9,7 +9,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_calls::arrays::transport::{BlobOfferGuard, BlobPinner};
 use allhands_calls::outcomes::FetchedBlob;
@@ -21,6 +21,7 @@ use allhands_common::limit::{CHANGED_PATH_BYTES_MAX, SESSION_OFFERS_MAX};
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::client::Offer;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::blobs::{Blob, InUse, OpenStoreError, PutError, Store};
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map};
@@ -214,7 +215,7 @@ impl Holdings {
 
 impl HoldingsInner {
     fn inventory(&self) -> MutexGuard<'_, Inventory> {
-        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inventory.lock()
     }
 
     /// Removes the blobs that are no longer offered. Existing mappings stay valid.

@@ -54,8 +54,10 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{RecvError, SyncSender, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 
 #[cfg(feature = "embedded")]
 use allhands_calls::arrays::mapping::{Mapping, StoredBlob};
@@ -208,7 +210,7 @@ impl State {
 
 impl Session {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The first fatal error that a coordinator has reported, if any.
@@ -219,7 +221,7 @@ impl Session {
 
     /// The names of the workers.
     pub fn worker_names(&self) -> MutexGuard<'_, WorkerNames> {
-        self.worker_names.lock().unwrap_or_else(PoisonError::into_inner)
+        self.worker_names.lock()
     }
 
     /// The time that a message takes to the leader and back.
@@ -449,7 +451,7 @@ impl Session {
                 break;
             }
             let waited = self.attach_changed.wait_timeout(state, left);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state = waited.0;
         }
         if state.has_attached { Ok(()) } else { Err(state.link_errors.clone()) }
     }

@@ -7,7 +7,7 @@ mod events;
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use allhands_calls::caller_span::CallerSpan;
@@ -15,6 +15,7 @@ use allhands_calls::event::Event;
 use allhands_common::id::TaskId;
 use allhands_common::wire::note::{Level, Line, Note, PRINTED_FIELD, TaskMessage};
 use allhands_os::printer::{Piece, Printer};
+use allhands_os::sync::Mutex;
 
 pub(crate) use self::events::is_wanted;
 
@@ -95,7 +96,7 @@ impl Listeners {
             }
         };
         std::thread::Builder::new().name("allhands-listen".into()).spawn(listen)?;
-        lock(&self.callbacks).push(Callback { sender, queued: Arc::default() });
+        self.callbacks.lock().push(Callback { sender, queued: Arc::default() });
         Ok(())
     }
 
@@ -112,7 +113,7 @@ impl Listeners {
         caller_span: impl Fn(TaskId) -> Option<Arc<CallerSpan>>,
     ) {
         notes.retain(|note| !self.print_if_output(note));
-        let mut callbacks = lock(self.shared_callbacks.get().unwrap_or(&self.callbacks));
+        let mut callbacks = self.shared_callbacks.get().unwrap_or(&self.callbacks).lock();
         if callbacks.is_empty() {
             for of_task in notes.chunk_by_mut(|a, b| (a.task, a.attempt) == (b.task, b.attempt)) {
                 let caller = caller_span(of_task[0].task);
@@ -122,7 +123,7 @@ impl Listeners {
                 TaskMessage::Dropped(lines) => u64::from(lines),
                 TaskMessage::Line(_) | TaskMessage::Progress { .. } => 0,
             });
-            lock(&self.dropped).add(dropped.sum());
+            self.dropped.lock().add(dropped.sum());
             return;
         }
         for mut note in notes {
@@ -152,7 +153,7 @@ impl Listeners {
 
     /// Prints a task's output, and then calls `done`.
     pub(crate) fn print(&self, piece: Piece, done: impl FnOnce() + Send + 'static) {
-        let mut printer = lock(&self.printer);
+        let mut printer = self.printer.lock();
         if printer.is_none() {
             *printer = Printer::start().ok();
         }
@@ -164,14 +165,10 @@ impl Listeners {
 
     /// Drops the callbacks, and waits until all queued output is printed.
     pub fn shut_down(&self) {
-        lock(&self.dropped).report();
-        lock(&self.callbacks).clear();
-        drop(lock(&self.printer).take());
+        self.dropped.lock().report();
+        self.callbacks.lock().clear();
+        drop(self.printer.lock().take());
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Logs the lines among consecutive notes of one task.

@@ -1,13 +1,14 @@
 //! A session's part in keeping the [originals](allhands_originals) of the user's files.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use allhands_calls::error::Error;
 use allhands_calls::outputs::Destination;
 use allhands_calls::outputs::collection::Collection;
 use allhands_originals::{Keeper, Settings, finish_interrupted};
 use allhands_os::shield;
+use allhands_os::sync::Mutex;
 
 use crate::notice::notice;
 use crate::program::program_name;
@@ -54,7 +55,7 @@ impl Originals {
         shield::wait();
         // The writer may be waiting for the network. If it outlasts the process, the next program
         // removes what it has staged.
-        if let Ok(mut keeper) = keeper.try_lock() {
+        if let Some(mut keeper) = keeper.try_lock() {
             keeper.close();
         }
     }

@@ -1,9 +1,10 @@
 //! Tracks how many tasks a program expects to submit in total, and how the program exits. Both
 //! appear in the job's status.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::wire::report::Exit;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 use super::Session;
 
@@ -60,19 +61,19 @@ static PROGRAM_EXIT: Mutex<Option<Exit>> = Mutex::new(None);
 
 /// Records how this process exits. Sessions that end afterwards report that to their clusters.
 pub fn exit_with(exit: Option<Exit>) {
-    *PROGRAM_EXIT.lock().unwrap_or_else(PoisonError::into_inner) = exit;
+    *PROGRAM_EXIT.lock() = exit;
 }
 
 /// How the program exits, if that is known. A panic is detected here, because it drops sessions
 /// before anything can call `exit_with`.
 pub(super) fn program_exit() -> Option<Exit> {
-    let exit = PROGRAM_EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let exit = PROGRAM_EXIT.lock().clone();
     exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
 }
 
 impl Session {
     fn plans(&self) -> MutexGuard<'_, PlanTotals> {
-        self.task_plans.lock().unwrap_or_else(PoisonError::into_inner)
+        self.task_plans.lock()
     }
 
     /// Creates a plan with zero tasks.

@@ -1,11 +1,12 @@
 //! Tells the user what holds up their calls: in a line, and for a transfer also with a bar.
 
 use std::io::IsTerminal as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::in_place::HASHING_WATCHER;
 use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
@@ -96,7 +97,7 @@ impl Drop for Progress {
 
 impl Step {
     fn line(&self) -> MutexGuard<'_, Option<String>> {
-        self.line.lock().unwrap_or_else(PoisonError::into_inner)
+        self.line.lock()
     }
 
     fn show(&self) {

@@ -8,7 +8,7 @@ use std::any::Any;
 use std::cell::OnceCell;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use allhands_calls::arrays::mapping::{self, Mapping, Origin};
 use allhands_calls::arrays::transport::{BlobPinner, RemoteBlob};
@@ -19,6 +19,7 @@ use allhands_common::id::{ClusterId, TaskId, WorkerId};
 use allhands_common::lineage::{DataId, LOSSES_PER_READ_MAX, Unrecoverable};
 use allhands_common::policy::BatchSpec;
 use allhands_common::segment::Segment;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::map::{FileRange, Map};
 
 use super::LoadError;
@@ -107,7 +108,7 @@ impl RemoteArray {
     }
 
     fn replacement(&self) -> MutexGuard<'_, Option<OnceCell<PinnedOutcome>>> {
-        self.replacement.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replacement.lock()
     }
 
     fn with_fetched_range<T>(
@@ -146,7 +147,7 @@ impl RemoteArray {
     }
 
     fn local_copy(&self) -> allhands_calls::error::Result<Arc<ReceivedBlob>> {
-        let mut received = self.local_copy.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut received = self.local_copy.lock();
         if let Some(received) = &*received {
             return Ok(Arc::clone(received));
         }

@@ -19,7 +19,7 @@ mod resident;
 mod unobserved;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use allhands_calls::arrays::mapping::Mapping;
@@ -38,6 +38,7 @@ use allhands_common::policy::{BatchSpec, GROUP_NAME_BYTES_MAX};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 use allhands_protocol::BatchIdGenerator;
 use allhands_protocol::{Event, KEPT_BATCHES_MAX};
 use batch::KeptBatch;
@@ -112,11 +113,11 @@ struct SubmitTable {
 
 impl SubmittedCalls {
     fn table(&self) -> MutexGuard<'_, SubmitTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     fn caller_spans(&self) -> MutexGuard<'_, BTreeMap<TaskId, Arc<CallerSpan>>> {
-        self.caller_spans.lock().unwrap_or_else(PoisonError::into_inner)
+        self.caller_spans.lock()
     }
 
     pub(super) fn caller_span(&self, task: TaskId) -> Option<Arc<CallerSpan>> {
@@ -155,7 +156,7 @@ impl SubmittedCalls {
                 ));
             }
             table.capacity_waiters += 1;
-            table = self.room_available.wait(table).unwrap_or_else(PoisonError::into_inner);
+            table = self.room_available.wait(table);
             table.capacity_waiters -= 1;
         }
         table
@@ -175,7 +176,7 @@ impl SubmittedCalls {
             }
             table.capacity_waiters += 1;
             let waited = self.room_available.wait_timeout(table, left);
-            table = waited.unwrap_or_else(PoisonError::into_inner).0;
+            table = waited.0;
             table.capacity_waiters -= 1;
         }
         Ok(())
@@ -186,7 +187,7 @@ impl SubmittedCalls {
         let mut table = self.table();
         table.completion_waiters += 1;
         while table.running_calls > 0 && table.session_end.is_none() {
-            table = self.calls_ended.wait(table).unwrap_or_else(PoisonError::into_inner);
+            table = self.calls_ended.wait(table);
         }
         table.completion_waiters -= 1;
     }
@@ -272,7 +273,7 @@ impl Session {
         };
         table.cache_hit_waiters += 1;
         let waited = self.submits.calls_ended.wait_timeout_while(table, timeout, is_open);
-        let (mut table, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        let (mut table, waited) = waited;
         table.cache_hit_waiters -= 1;
         !waited.timed_out()
     }

@@ -1,6 +1,6 @@
 //! Starts a session's thread, with links to a remote cluster or with an embedded cluster.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
 use allhands_calls::error::{Error, chain};
@@ -14,6 +14,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::local;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 pub use allhands_common::net::random::bytes as random_id;
 #[cfg(any(test, feature = "played"))]
@@ -106,7 +107,7 @@ pub struct RunningSession {
 static SESSIONS: Mutex<Vec<Weak<RunningSession>>> = Mutex::new(Vec::new());
 
 fn all_sessions() -> MutexGuard<'static, Vec<Weak<RunningSession>>> {
-    SESSIONS.lock().unwrap_or_else(PoisonError::into_inner)
+    SESSIONS.lock()
 }
 
 /// Clears the list of sessions in a forked child, because the sessions belong to the parent.
@@ -186,7 +187,7 @@ impl RunningSession {
 
     /// Locks the separate session for named runs, which is `None` until the first named run.
     pub fn named_runs(&self) -> MutexGuard<'_, Option<Arc<Self>>> {
-        self.named_runs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.named_runs.lock()
     }
 
     /// Registers the session, so that [`session_with`] finds it.
@@ -228,7 +229,7 @@ impl RunningSession {
             ));
         }
         // Whether the thread has ended or the wait timed out, nothing is left to do.
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        let ended = self.ended.lock();
         _ = ended.recv_timeout(if SCRIPT.get().is_some() {
             SCRIPT_SHUTDOWN_TIMEOUT
         } else {
@@ -422,7 +423,7 @@ pub(super) fn session_config(
     let session = SessionId(random_id().map_err(Error::thread)?);
     let program = executable.program.clone();
     let JobSpec { name, job_kind, .. } = job;
-    let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
+    let name = name.or_else(|| JOB_NAME.lock().clone());
     let job_name = name.unwrap_or_else(program_name);
     check_job_name(&job_name)?;
     let batches_max = BATCHES_MAX;

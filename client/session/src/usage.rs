@@ -4,12 +4,13 @@
 //! unread value is *revoked* under the same lock that a reader takes. A reader of a revoked value
 //! asks for the outcome again.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use allhands_calls::promise::renewal::LossClock;
 use allhands_calls::promise::{FetchedValue, Promise, Settled};
 use allhands_common::lineage::DataId;
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::{Mutex, MutexGuard};
 use bytes::Bytes;
 
 /// The table is `None` unless the coordinators keep lineage.
@@ -48,7 +49,7 @@ fn record_to_change(records: &mut Records, data: DataId) -> &mut Record {
 
 impl ValueUsage {
     fn records(&self) -> MutexGuard<'_, Option<Records>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn enable(&self) {

@@ -2,7 +2,8 @@
 //! and reports them itself.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use allhands_os::sync::{Mutex, MutexGuard};
 
 use crate::driver;
 use crate::notice::notice;
@@ -15,7 +16,7 @@ static PENDING: Mutex<Vec<Check>> = Mutex::new(Vec::new());
 static HAS_PENDING: AtomicBool = AtomicBool::new(false);
 
 fn pending() -> MutexGuard<'static, Vec<Check>> {
-    PENDING.lock().unwrap_or_else(PoisonError::into_inner)
+    PENDING.lock()
 }
 
 /// Gives a warning about files.

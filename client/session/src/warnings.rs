@@ -1,10 +1,11 @@
 //! Warnings about files and environment variables that tasks lack.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use allhands_calls::lookups::{Kind, Lookup, glob_matches};
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_os::sync::Mutex;
 use allhands_os::variables;
 
 use crate::advice::{Advice, Syntax};
@@ -80,7 +81,7 @@ impl Warnings {
                 }
                 Kind::Unobservable if glob_matches(&lookup.path, "*").any(|it| !is_output(&it)) => {
                     let advice = extend_advice(|_| {});
-                    if !lock(&self.warned_subjects).contains(&advice.subject()) {
+                    if !self.warned_subjects.lock().contains(&advice.subject()) {
                         let text = format!(
                             "a worker does not see the program's directory {path}, and allhands \
                              cannot tell whether files are needed there, because {why}. {}",
@@ -144,7 +145,7 @@ fn hidden_checkpoint(path: &Path, is_write: bool) -> Option<&'static Path> {
 /// directory starts anew.
 fn extend_advice(change: impl FnOnce(&mut Advice)) -> Advice {
     let here = driver::advised_folder();
-    let mut current = lock(&ADVICE);
+    let mut current = ADVICE.lock();
     current.take_if(|advice| advice.here != here);
     let advice = current.get_or_insert_with(|| {
         // Python may be setting a variable on another thread, so the live ones cannot be read.
@@ -191,10 +192,6 @@ pub fn advice_for(path: &Path, is_write: bool) -> Option<String> {
 }
 
 fn insert_bounded(all: &Mutex<SortedSet<String>>, one: String, most: usize) -> bool {
-    let mut all = lock(all);
+    let mut all = all.lock();
     all.len() < most && all.insert(one)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use allhands_calls::promise::{Promise, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_executor::tasks::{AwaitGuard, TaskCallError};
+use allhands_os::sync::{Mutex, MutexGuard};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
@@ -184,7 +185,7 @@ impl EndedQueue {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes the next index, or registers `waker` if there is none.

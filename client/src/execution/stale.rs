@@ -4,12 +4,13 @@
 //! changes. For those types the call is retained until its outcome has been checked against the
 //! current type, so that the call can be repeated.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use allhands_calls::arrays::mapping;
 use allhands_calls::promise::{Promise, PromiseParams, Settled};
 use allhands_common::segment::DONE;
 use allhands_executor as executor;
+use allhands_os::sync::Mutex;
 
 use super::UntypedExecution;
 use super::delivery::{self, ClusterKeepAlive};
@@ -71,7 +72,7 @@ impl UntypedExecution {
     pub(super) fn repeat_if_stale(&self, (tag, codec, value): &RawOutcome) -> bool {
         let Some(recheck) = &self.stale_check else { return false };
         // The lock is held to the end, so that no other thread reads the stale result meanwhile.
-        let mut unchecked = recheck.unchecked_call.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unchecked = recheck.unchecked_call.lock();
         if let (Some(call), DONE, Some(codec)) = (unchecked.take(), *tag, Codec::from_byte(*codec))
             && !mapping::with_preferred(self.original_promise.arrays(), || {
                 (call.entry.result_type.accepts_value)(codec, value.bytes())
@@ -91,7 +92,7 @@ impl UntypedExecution {
     /// task cannot detect a stale result, so a cached outcome is awaited and checked here first.
     pub(super) fn dependency_promise(&self) -> &Arc<Promise> {
         let Some(recheck) = &self.stale_check else { return &self.original_promise };
-        let unchecked = || recheck.unchecked_call.lock().unwrap_or_else(PoisonError::into_inner);
+        let unchecked = || recheck.unchecked_call.lock();
         let lookup = unchecked().as_ref().and_then(Call::to_cache_lookup);
         match lookup {
             Some(lookup)

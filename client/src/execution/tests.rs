@@ -66,7 +66,7 @@ fn sequence_of_dependent_tasks_is_submitted_without_waiting_for_results() {
         last = cluster.submit(call(|n: u64| n + 1, (&last,))).unwrap();
     }
     assert_eq!(last.result().unwrap(), 400);
-    let told = told.lock().unwrap();
+    let told = told.lock();
     assert!(
         told.opened.len() < 20,
         "the 401 calls should share fewer than 20 batches, but opened {}",
@@ -142,7 +142,7 @@ fn task_handle_returned_by_a_task_can_be_resolved_to_its_value() {
     let bad = cluster.submit(delayed(may_lead)(None)).unwrap().flatten();
     let error = bad.result().unwrap_err();
     assert_eq!(error.downcast::<String>().as_deref(), Some("nowhere"), "{error}");
-    let told = told.lock().unwrap();
+    let told = told.lock();
     assert!(told.dependencies.iter().any(|dependency| dependency.kind == DependencyKind::Handle));
     assert!(told.awaited.iter().any(|awaited| awaited.follow));
 }
@@ -156,7 +156,7 @@ fn cluster_may_free_results_once_all_task_handles_of_their_batch_are_dropped() {
     assert_eq!(executions[9].result().unwrap(), 18);
     let kept = executions[4].clone();
     drop(executions);
-    let released = || told.lock().unwrap().released.contains(&batch);
+    let released = || told.lock().released.contains(&batch);
     // The batch is closed after a second without calls. The remaining handle alone should then keep
     // it from being released.
     let sealed = Instant::now() + Duration::from_millis(1500);
@@ -211,7 +211,7 @@ fn cluster_map_submits_more_calls_only_as_results_are_consumed() {
     for n in 0..20 {
         assert_eq!(results.next().unwrap().unwrap(), n + 1);
     }
-    let given: u32 = told.lock().unwrap().opened.iter().map(|(_, tasks)| tasks).sum();
+    let given: u32 = told.lock().opened.iter().map(|(_, tasks)| tasks).sum();
     assert!((20..=25).contains(&given), "20 to 25 calls should have been submitted, not {given}");
     assert_eq!(cluster.map((0..3).map(|n| delayed(add)(n, 0)), 0).count(), 3);
 }
@@ -256,7 +256,7 @@ fn parallel_accepts_task_handles_as_arguments() {
     let calls = (0..1000).map(|n| call(add, (&base, n)));
     let sums = Parallel::new().on(&cluster).run(calls).unwrap();
     assert_eq!(sums, (3..1003).collect::<Vec<u64>>());
-    assert_eq!(told.lock().unwrap().dependencies.len(), 1000);
+    assert_eq!(told.lock().dependencies.len(), 1000);
     let inline = Parallel::new().on(&cluster).n_jobs(1);
     assert_eq!(inline.run([call(add, (&base, &base))]).unwrap(), [6]);
     let bad = cluster.submit(delayed(checked)(30)).unwrap();

@@ -1,6 +1,6 @@
 //! Waits for any execution in a set, while other threads may add and remove executions.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Instant;
 
@@ -9,6 +9,7 @@ use allhands_calls::promise::wait_cell::{Listener, Waiter};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 use super::outcome::block_until;
 use super::{Execution, delivery};
@@ -45,7 +46,7 @@ impl State {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Dropping a promise calls into its session, so the caller drops it outside the lock.

@@ -2,7 +2,7 @@
 //! the worker. All other code is the same in both cases.
 
 use std::future::poll_fn;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
 use allhands_calls::outbox::{Notify, Outbox};
 use allhands_common::id::WorkerId;
 use allhands_executor as executor;
+use allhands_os::sync::MutexGuard;
 use allhands_session::blobs::SessionBlobs;
 
 use super::Options;

@@ -1,13 +1,14 @@
 //! Handles the cached calls of a `Parallel`: mixes the run's files, environment and initializer
 //! into each cache key, and recomputes stale results.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_calls::inbox::{ArrivedSegment, Inbox};
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, STORED};
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_session::data_plane::trees::{Check, NamedPaths};
 
 use super::Options;
@@ -110,7 +111,7 @@ impl CachedCalls {
     }
 
     fn stale_checks(&self) -> MutexGuard<'_, SortedMap<usize, StaleCheck>> {
-        self.stale_checks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stale_checks.lock()
     }
 }
 

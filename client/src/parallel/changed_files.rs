@@ -1,9 +1,9 @@
 //! Names the files because of which a named run begins afresh.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::Mutex;
 use allhands_session::checkpoints;
 use allhands_session::driver::{self, spell};
 use allhands_store::folder::inventory::{Differences, Inventory};
@@ -25,7 +25,7 @@ pub(super) fn record(
     cluster: &Cluster,
 ) -> Option<String> {
     static COUNTS: Mutex<SortedMap<String, usize>> = Mutex::new(SortedMap::new());
-    let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut counts = COUNTS.lock();
     let count = counts.entry(run.into()).or_default();
     let number = std::mem::replace(count, *count + 1);
     drop(counts);

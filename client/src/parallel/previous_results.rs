@@ -6,13 +6,14 @@
 //! call adopts the key.
 
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use allhands_common::caching::{
     CacheKey, CacheRequest, CacheResponse, CachedFunction, Caching, RUN_PREFIX,
 };
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_session::EMBEDDED_OWNER;
 use allhands_session::notice::notice;
 use allhands_session::program;
@@ -33,7 +34,7 @@ use crate::payload::Arguments;
 static UNUSED_RESULTS: Mutex<SortedMap<String, u64>> = Mutex::new(SortedMap::new());
 
 fn unused_results() -> MutexGuard<'static, SortedMap<String, u64>> {
-    UNUSED_RESULTS.lock().unwrap_or_else(PoisonError::into_inner)
+    UNUSED_RESULTS.lock()
 }
 
 impl<M> Parallel<M> {
@@ -340,10 +341,7 @@ impl PreviousResults {
         if self.miss_count == 1
             && any_build.is_none()
             && self.other_builds.iter().any(|it| !it.is_expired)
-            && NOTIFIED_RUNS
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(self.run_name.clone())
+            && NOTIFIED_RUNS.lock().insert(self.run_name.clone())
         {
             notice(format_args!(
                 "run `{}`: not using {}. If your changes do not affect them, start the program \

@@ -11,10 +11,11 @@
 //! with the same key is still running.
 
 use std::ptr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::caching::CacheKey;
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_os::variables;
 use allhands_session::data_plane::trees::{Inventory, RunLog};
 use allhands_session::program;
@@ -37,7 +38,7 @@ type Occurrence = ([u8; 16], u32);
 static OCCURRENCES: Mutex<SortedSet<Occurrence>> = Mutex::new(SortedSet::new());
 
 fn lock_occurrences() -> MutexGuard<'static, SortedSet<Occurrence>> {
-    OCCURRENCES.lock().unwrap_or_else(PoisonError::into_inner)
+    OCCURRENCES.lock()
 }
 
 /// Returns a suffix for the version: nothing for the first function of a name in a run, `#2` for
@@ -46,7 +47,7 @@ fn lock_occurrences() -> MutexGuard<'static, SortedSet<Occurrence>> {
 fn rank_suffix(run: &str, function: &str, offset: u64) -> String {
     static OFFSETS_BY_NAME: Mutex<SortedMap<(String, String), Vec<u64>>> =
         Mutex::new(SortedMap::new());
-    let mut used = OFFSETS_BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut used = OFFSETS_BY_NAME.lock();
     let used = used.entry((run.to_owned(), strip_location(function).to_owned())).or_default();
     if !used.contains(&offset) {
         used.push(offset);

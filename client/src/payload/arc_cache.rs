@@ -5,13 +5,14 @@
 //! into a call, until the vector is encoded.
 
 use std::any::{Any, TypeId};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use allhands_calls::arrays::mapping::StoredBlob;
 use allhands_calls::arrays::task::content_of_argument;
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
 use allhands_os::buffer::allocate_buffer;
+use allhands_os::sync::Mutex;
 
 use super::described::rows::{self, NumberRow};
 use super::{Arg, Codec, DecodeError, EncodeError, EncodeFn, decode_argument};
@@ -120,7 +121,7 @@ impl LargeArgument {
         cluster: ClusterId,
         store: impl FnOnce(&[u8]) -> Result<Arc<StoredBlob>, E>,
     ) -> Result<(Arc<StoredBlob>, bool), E> {
-        let mut stored = self.stored_blob.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.stored_blob.lock();
         if let Some(existing) = stored.as_ref().and_then(Weak::upgrade)
             && existing.cluster() == cluster
         {
@@ -187,7 +188,7 @@ pub(super) fn get_or_encode(
         return Ok(None);
     };
     let key = (recognised.address, value.type_id(), codec);
-    let mut written = ENCODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut written = ENCODED_CACHE.lock();
     written.retain(|(_, argument)| argument.strong_count() > 0);
     let is_for_key = codec == Codec::Canonical;
     let matches_key =
@@ -214,7 +215,7 @@ pub(super) fn get_or_encode(
         stored_blob,
         value,
     });
-    let mut written = ENCODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut written = ENCODED_CACHE.lock();
     written.push((key, Arc::downgrade(&argument)));
     Ok(Some(argument))
 }
@@ -268,7 +269,7 @@ fn find_decoded(
     codec: Codec,
     kind: TypeId,
 ) -> Option<Box<dyn Any + Send + Sync>> {
-    let mut all = DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = DECODED_CACHE.lock();
     let at = all.iter().position(|read| read.matches(content, codec, kind))?;
     all[at..].rotate_left(1);
     Some(as_cacheable_arc(&*all.last()?.value)?.clone)
@@ -277,7 +278,7 @@ fn find_decoded(
 /// Adds a clone of `value` to the cache, if it is a supported `Arc`.
 fn cache_decoded(content: Content, codec: Codec, value: &dyn Any) {
     let Some(recognised) = as_cacheable_arc(value) else { return };
-    let mut all = DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = DECODED_CACHE.lock();
     // Another thread may have decoded the same value meanwhile.
     if all.iter().any(|read| read.matches(content, codec, value.type_id())) {
         return;
@@ -291,8 +292,7 @@ fn cache_decoded(content: Content, codec: Codec, value: &dyn Any) {
 
 /// Drops the decoded values at the end of a batch: they are unlikely to be needed again.
 pub(crate) fn clear_decoded() {
-    let forgotten =
-        std::mem::take(&mut *DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner));
+    let forgotten = std::mem::take(&mut *DECODED_CACHE.lock());
     drop(forgotten);
 }
 
@@ -389,7 +389,7 @@ mod tests {
     #[test]
     fn serialized_argument_is_not_cached_if_it_is_small_or_mutable_or_not_in_an_arc() {
         assert!(write(Codec::Described, &Arc::new(vec![1u8; 100])).unwrap().is_none());
-        let inner = Arc::new(Mutex::new(vec![1u8; 100_000]));
+        let inner = Arc::new(std::sync::Mutex::new(vec![1u8; 100_000]));
         assert!(write(Codec::Described, &inner).unwrap().is_none());
         assert!(write(Codec::Described, &vec![1u8; 100_000]).unwrap().is_none());
     }

@@ -124,8 +124,10 @@ mod tests {
     use std::any::type_name;
     use std::cell::RefCell;
     use std::marker::PhantomData;
+    use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
-    use std::sync::{Arc, Mutex, RwLock};
+
+    use allhands_os::sync::{Mutex, RwLock};
 
     use super::has_interior_mutability;
 

@@ -1,8 +1,9 @@
 //! Counts progress in items, for a run whose tasks each take a piece of several items.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::hash_map::HashMap;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 /// Shared by the code that cuts the pieces and by the progress display.
 #[derive(Debug, Clone)]
@@ -45,6 +46,6 @@ impl ItemCounter {
     }
 
     fn lock(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -11,12 +11,13 @@
 //! | detach | impossible: the cluster keeps no outcomes for another reader | drop the promise: the call runs on. With `Policy::detached` it is not cancelled with the task that made it |
 
 use std::fmt::Debug;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::policy::BatchSpec;
+use allhands_os::sync::MutexGuard;
 
 use super::inbox::{Inbox, InboxState, WaitCondition};
 use super::outbox::{Notify, Outbox};

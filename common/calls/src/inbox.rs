@@ -9,13 +9,14 @@ mod arguments;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, is_value};
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 use bytes::Bytes;
 
 use super::caller_span::CallerSpan;
@@ -157,7 +158,7 @@ impl Inbox {
 
     #[inline]
     pub fn lock_state(&self) -> MutexGuard<'_, InboxState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits until the condition `wanted` is met, or `timeout` has passed. May return early.
@@ -172,10 +173,8 @@ impl Inbox {
         }
         state.blocked_on = Some(wanted);
         let mut state = match timeout {
-            None => self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner),
-            Some(timeout) => {
-                self.condvar.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner).0
-            }
+            None => self.condvar.wait(state),
+            Some(timeout) => self.condvar.wait_timeout(state, timeout).0,
         };
         state.blocked_on = None;
         state

@@ -7,7 +7,7 @@
 //! nanoseconds a task.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
@@ -15,6 +15,7 @@ use allhands_common::id::BatchId;
 use allhands_common::limit::{SEGMENT_BYTES_MAX, SETTINGS_BYTES_MAX, UNACKED_OUTCOME_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Function};
 use allhands_common::range::TaskRange;
+use allhands_os::sync::{Mutex, MutexGuard};
 use bytes::Bytes;
 
 use super::inbox::{Inbox, PendingSegment};
@@ -150,7 +151,7 @@ impl Outbox {
 
     #[inline]
     fn lock_state(&self) -> MutexGuard<'_, OutboxState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The destination, once the session has taken the batch.

@@ -36,7 +36,7 @@ mod workspace;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use allhands_common::blob::BlobRef;
@@ -49,6 +49,7 @@ use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_originals::Keeper;
+use allhands_os::sync::Mutex;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 
 use crate::arrays::mapping::Mapping;

@@ -5,11 +5,11 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_common::planted::planted;
 use allhands_common::sorted::SortedSet;
 use allhands_os::proc;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -30,7 +30,7 @@ type Claim = (String, u32, PathBuf);
 static CLAIMS: Mutex<SortedSet<Claim>> = Mutex::new(SortedSet::new());
 
 fn claims() -> MutexGuard<'static, SortedSet<Claim>> {
-    CLAIMS.lock().unwrap_or_else(PoisonError::into_inner)
+    CLAIMS.lock()
 }
 
 /// A process, and how it reaches a backup directory.

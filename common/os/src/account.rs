@@ -5,10 +5,12 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use rustix::thread::{Gid, Uid, set_thread_gid, set_thread_groups, set_thread_uid};
 use uzers::os::unix::UserExt as _;
+
+use crate::sync::Mutex;
 
 /// An entry of the user database.
 #[derive(Debug)]
@@ -31,12 +33,7 @@ impl Account {
                 groups,
             }))
         };
-        KNOWN
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(user)
-            .or_insert_with(look_up)
-            .clone()
+        KNOWN.lock().entry(user).or_insert_with(look_up).clone()
     }
 }
 

@@ -67,10 +67,11 @@ fn is_idle_epoll(file: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Mutex, mpsc};
+    use std::sync::mpsc;
     use std::thread;
 
     use super::*;
+    use crate::sync::Mutex;
 
     fn sleep_on(lock: &Mutex<()>) -> BlockedOn {
         let held = lock.lock();

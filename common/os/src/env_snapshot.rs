@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use allhands_variables::ALLHANDS_MOMENT;
 use rustix::fs::{AtFlags, CWD};
 
+use crate::sync::{Mutex, MutexGuard};
 use crate::variables::environ_addresses;
 
 /// Identifies a snapshot of the environment variables and the working directory.
@@ -49,7 +50,7 @@ struct Snapshots {
 static SNAPSHOTS: OnceLock<Mutex<Snapshots>> = OnceLock::new();
 
 fn lock_snapshots() -> Option<MutexGuard<'static, Snapshots>> {
-    Some(SNAPSHOTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
+    Some(SNAPSHOTS.get()?.lock())
 }
 
 /// Enables [`SnapshotId::capture`]. The Python binding does not call this, because it sends changes

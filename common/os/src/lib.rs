@@ -22,6 +22,7 @@
 //!   output of C code.
 //! * [`observe`] reports which files a process accesses, using `interpose`. A [`journal`] can
 //!   record them.
+//! * [`sync`] has the locks that all our crates use.
 //!
 //! Only `abort_message`, `account`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `glibc`,
 //! `interpose`, `journal`, `loaded`, `observe`, `shield`, `stack`, `variables`, `view`,
@@ -56,6 +57,7 @@ pub mod priority;
 pub mod proc;
 pub mod shield;
 pub mod stack;
+pub mod sync;
 pub mod variables;
 pub mod view;
 pub mod writeback;

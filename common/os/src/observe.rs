@@ -15,8 +15,8 @@ use std::ffi::{CStr, c_char, c_int};
 use std::io::{self, Write};
 use std::os::fd::BorrowedFd;
 use std::ptr::with_exposed_provenance;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock};
 
 use libc::{
     AT_FDCWD, F_OFD_SETLK, F_OFD_SETLKW, F_SETLK, F_SETLKW, LOCK_EX, LOCK_NB, LOCK_SH, O_ACCMODE,
@@ -26,6 +26,7 @@ use rustix::fs::{CWD, fstat, readlinkat_raw};
 
 use crate::disk::is_full;
 use crate::interpose::{self, RedirectState, Replacement};
+use crate::sync::Mutex;
 use repair::Repair;
 
 /// What an observed call of the C library does. Relative paths begin at the working directory.
@@ -277,7 +278,7 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
         redirect_state: Mutex::default(),
     });
     observe_new_libraries();
-    observation.redirect_state.lock().is_ok_and(|redirected| redirected.patched_slot_count > 0)
+    observation.redirect_state.lock().patched_slot_count > 0
 }
 
 /// Extends the observation to libraries that were loaded since the last call. This is cheap if
@@ -288,7 +289,7 @@ pub fn observe_new_libraries() {
         return;
     };
     // Blocking could deadlock in a child that was forked while another thread held the lock.
-    if let Ok(mut redirected) = observation.redirect_state.try_lock() {
+    if let Some(mut redirected) = observation.redirect_state.try_lock() {
         // SAFETY: each replacement passes its arguments on to the original, and returns its result.
         unsafe { interpose::redirect(&observation.replacements, &mut redirected) };
     }
@@ -636,7 +637,7 @@ mod tests {
             };
             if let Some((_, name)) = String::from_utf8_lossy(what).split_once("observed-") {
                 let kind = format!("{call:?}");
-                SEEN.lock().unwrap().push(format!("{} {name}", kind.split_once('(').unwrap().0));
+                SEEN.lock().push(format!("{} {name}", kind.split_once('(').unwrap().0));
             }
         }
         let directory = tempfile::tempdir().unwrap();
@@ -659,6 +660,6 @@ mod tests {
         let all = "Reads a, ChecksExistence b, Lists c, Writes d, Reads e, Writes e, \
                    PassesArgument f, ReadsUnsetVariable g, Reads h, Writes h, Reads i, Found d, \
                    Writes j/k, FailedToWrite j/k";
-        assert_eq!(SEEN.lock().unwrap().join(", "), all);
+        assert_eq!(SEEN.lock().join(", "), all);
     }
 }

@@ -4,9 +4,10 @@
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_os::sync::Mutex;
 use allhands_variables::ALLHANDS_CACHE;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
@@ -211,8 +212,7 @@ impl HostPort {
                 Ok(addresses)
             }
             Err(source) => {
-                let last_resolved =
-                    self.last_resolved.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let last_resolved = self.last_resolved.lock().clone();
                 let unknown = || HostPortError::Unresolved { name: self.name.clone(), source };
                 if last_resolved.is_empty() { Err(unknown()) } else { Ok(last_resolved) }
             }
@@ -220,7 +220,7 @@ impl HostPort {
     }
 
     fn set_resolved(&self, addresses: Vec<SocketAddr>) {
-        *self.last_resolved.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+        *self.last_resolved.lock() = addresses;
     }
 
     /// Whether dialling this address may need an IPv6 socket. Only a fixed IPv4 literal rules that

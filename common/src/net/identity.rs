@@ -16,9 +16,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use allhands_os::sync::{Mutex, MutexGuard};
 use rustls::CertificateError;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -242,12 +243,12 @@ impl IdentityInner {
         if !is_same {
             return Err(another());
         }
-        Ok(Some(new.current_certificate.into_inner().unwrap_or_else(PoisonError::into_inner)))
+        Ok(Some(new.current_certificate.into_inner()))
     }
 
     /// The current certificate, reloaded if the directory has a new one.
     fn current_certificate(&self) -> MutexGuard<'_, CurrentCertificate> {
-        let mut current = self.current_certificate.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current_certificate.lock();
         match self.reload(&current.cert_pem) {
             Ok(None) => {}
             Ok(Some(new)) => {

@@ -1,6 +1,8 @@
 //! Rejects unexpired certificates whose names the cluster has revoked.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use allhands_os::sync::Mutex;
 
 use super::connection::ConnectionInner;
 use super::peer::{PeerIdentity, PeerIdentityError};
@@ -40,7 +42,7 @@ impl Revocations {
         &self,
         connection: &Arc<ConnectionInner>,
     ) -> Result<(), PeerIdentityError> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         state.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
         // Prune only when the vector is full, so the cost is amortised.
         if state.connections.len() == state.connections.capacity() {
@@ -51,19 +53,19 @@ impl Revocations {
     }
 
     pub(super) fn tracked_peers(&self) -> Vec<PeerIdentity> {
-        let connections = self.0.lock().unwrap_or_else(PoisonError::into_inner).connections.clone();
+        let connections = self.0.lock().connections.clone();
         connections.iter().filter_map(|one| Some(one.upgrade()?.peer().clone())).collect()
     }
 
     /// Whether the name has been revoked. A certificate that was reissued for the name afterwards
     /// may still be valid.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).revoked_names.contains_key(name)
+        self.0.lock().revoked_names.contains_key(name)
     }
 
     /// Adds revocations, and closes the connections of the revoked peers.
     pub(super) fn add(&self, revoked: impl IntoIterator<Item = RevokedName>) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         state.revoked_names.extend(revoked);
         // These may be the last references to connections, and must not be dropped under the lock.
         let connections: Vec<_> = state.connections.iter().filter_map(Weak::upgrade).collect();

@@ -30,10 +30,11 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use allhands_common::blob::{BlobId, ChunkId, Manifest};
 use allhands_common::id::ClusterId;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 use allhands_os::disk::{Disk, DiskFile, RealDisk, is_resource_shortage};
 
@@ -417,9 +418,8 @@ impl Store {
         Blob::new(self.clone(), body, partial)
     }
 
-    /// Ignores poisoning: the index is consistent after each of its methods.
     fn lock_index(&self) -> MutexGuard<'_, Index> {
-        self.inner.index.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.index.lock()
     }
 
     /// Makes the `BlobBody` of a blob in this store's directory.

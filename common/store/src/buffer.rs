@@ -10,9 +10,9 @@
 
 use std::io::{self, Read};
 use std::ops::{Deref, DerefMut};
-use std::sync::{Mutex, PoisonError};
 
 use allhands_common::blob::CHUNK_BYTES;
+use allhands_os::sync::Mutex;
 use bytes::Bytes;
 
 /// The maximum number of pooled buffers. It equals the number of chunks that a node has in flight
@@ -35,7 +35,7 @@ pub(crate) struct Buffer {
 impl Buffer {
     /// Takes an empty buffer from the pool, or allocates one.
     pub(crate) fn from_pool() -> Self {
-        let kept = POOL.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let kept = POOL.lock().pop();
         let memory = kept.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + PAGE_BYTES]);
         // If the alignment offset cannot be computed, the buffer stays unaligned, which is slower
         // but correct.
@@ -93,7 +93,7 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let mut kept = POOL.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = POOL.lock();
         if kept.len() < POOLED_MAX {
             kept.push(std::mem::take(&mut self.memory));
         }

@@ -18,11 +18,11 @@ mod watch;
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use allhands_common::id::{PackId, TreeId};
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_os::sync::Mutex;
 
 pub use crate::tree::kept::{COPY_BYTES_MAX, VersionReader};
 pub use crate::tree::scan::ORIGINALS_DIRECTORY;
@@ -91,7 +91,7 @@ impl Part {
 
 /// Whether any call of this process has named `path`, or a directory above it, for tasks to read.
 pub fn is_input(path: &Path) -> bool {
-    let roots = lock(&INPUT_ROOTS);
+    let roots = INPUT_ROOTS.lock();
     path.ancestors().any(|directory| roots.contains(directory))
 }
 
@@ -100,7 +100,7 @@ pub fn is_input(path: &Path) -> bool {
 pub fn before_replacing(path: &Path, contents: Option<[u8; 16]>) {
     if is_input(path) {
         kept::keep_replaced(path);
-        lock(&ARRIVALS).insert(digest(&path.as_os_str()), Instant::now());
+        ARRIVALS.lock().insert(digest(&path.as_os_str()), Instant::now());
     }
     runs::note_output(path, contents);
 }
@@ -115,14 +115,10 @@ pub fn before_linking(path: &Path) {
 
 /// Whether a task's output has arrived at the input `path` after `time`.
 pub fn has_output_arrived(path: &Path, time: Instant) -> bool {
-    lock(&ARRIVALS).get(&digest(&path.as_os_str())).is_some_and(|arrival| *arrival >= time)
+    ARRIVALS.lock().get(&digest(&path.as_os_str())).is_some_and(|arrival| *arrival >= time)
 }
 
 /// Lets the program change `files` while tasks still need them, if they are not too large.
 pub fn keep_snapshot(files: &[ScannedFile]) {
     kept::keep_snapshot(files, pack::BYTES_MAX);
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -19,7 +19,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use allhands_os::sync::{Mutex, MutexGuard};
 
 pub use allhands_common::blob::FileRef;
 use allhands_common::blob::{CHUNK_BYTES, ChunkId, Manifest};
@@ -223,10 +225,10 @@ impl FileInPlace {
                 let end = bytes.min(start + u64::from(CHUNK_BYTES));
                 self.read_range(&(start..end), &mut buffer)?;
                 let id = ChunkId::of(&buffer);
-                hashed.lock().unwrap_or_else(PoisonError::into_inner).push((index, id));
+                hashed.lock().push((index, id));
             }
         })?;
-        let mut hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut hashed = hashed.into_inner();
         hashed.sort_unstable_by_key(|(index, _)| *index);
         Manifest::new(bytes, hashed.into_iter().map(|(_, id)| id).collect()).map_err(too_large)
     }
@@ -308,7 +310,7 @@ fn file_system_now() -> Timespec {
 /// The process-wide cache of manifests.
 fn manifest_cache() -> MutexGuard<'static, SortedMap<FileRef, Arc<Manifest>>> {
     static MANIFEST_CACHE: Mutex<SortedMap<FileRef, Arc<Manifest>>> = Mutex::new(SortedMap::new());
-    MANIFEST_CACHE.lock().unwrap_or_else(PoisonError::into_inner)
+    MANIFEST_CACHE.lock()
 }
 
 #[cfg(test)]

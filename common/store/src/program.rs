@@ -18,12 +18,13 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::blob::{CHUNK_BYTES, ChunkId, Manifest};
 use allhands_common::codec;
 use allhands_common::program::ProgramId;
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_os::sync::{Mutex, MutexGuard};
 use bytes::Bytes;
 
 use crate::blobs::VerifiedChunk;
@@ -200,7 +201,7 @@ impl Assembly {
     }
 
     fn lock_missing(&self) -> MutexGuard<'_, SortedSet<u32>> {
-        self.missing_chunks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.missing_chunks.lock()
     }
 
     /// Verifies a chunk, and writes it if it is missing. Blocks.
@@ -262,7 +263,7 @@ impl Assembly {
         if self.manifest.chunks().get(chunk as usize) != Some(&bytes.id()) {
             return Err(AssemblyError::Damaged { chunk });
         }
-        let _turn = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.write_lock.lock();
         if self.lock_missing().contains(&chunk) {
             let file = OpenOptions::new().write(true).open(&self.part_path)?;
             file.write_all_at(bytes.bytes(), offset_of(chunk))?;

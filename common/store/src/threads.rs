@@ -1,8 +1,10 @@
 //! Runs the same work on several threads, since hashing and copying are CPU-bound.
 
 use std::num::NonZero;
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::thread;
+
+use allhands_os::sync::Mutex;
 
 /// Most threads for one blob. Four cores hash and copy faster than a network or disk delivers.
 pub(crate) const THREADS_MAX: usize = 4;
@@ -22,10 +24,8 @@ pub(crate) fn run_in_parallel<E: Send>(
     }
     let failed = Mutex::new(None);
     let record_error = |result: Result<(), E>| {
-        if let Err(error) = result
-            && let Ok(mut failed) = failed.lock()
-        {
-            failed.get_or_insert(error);
+        if let Err(error) = result {
+            failed.lock().get_or_insert(error);
         }
     };
     thread::scope(|scope| {
@@ -35,10 +35,5 @@ pub(crate) fn run_in_parallel<E: Send>(
         }
         record_error(work());
     });
-    match failed.into_inner() {
-        Ok(None) => Ok(()),
-        Ok(Some(error)) => Err(error),
-        // The mutex cannot be poisoned, because `record_error` does not panic.
-        Err(_) => Ok(()),
-    }
+    failed.into_inner().map_or(Ok(()), Err)
 }

@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, BlobRef, ChunkId, Manifest, chunks_covering};
@@ -27,6 +27,7 @@ use allhands_common::id::ClusterId;
 use allhands_common::net::spawn::{JoinSet, spawn_blocking};
 use allhands_common::sorted::SortedMap;
 use allhands_os::fd_passing;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::blobs::{InUse, Store};
 use allhands_store::scratch;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
@@ -154,7 +155,7 @@ impl Neighbours {
     }
 
     fn lock_unresponsive(&self) -> MutexGuard<'_, SortedMap<PathBuf, Instant>> {
-        self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unresponsive.lock()
     }
 
     /// Hard-links the lent file into the store, or copies the range `bytes` out of it. Returns

@@ -64,8 +64,7 @@ async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_
     let late = call(Duration::from_millis(1)).await;
     assert!(matches!(late, Err(PeerError::NoResponse { .. })), "{late:?}");
     permits.add_permits(1);
-    let is_free =
-        || peers.connections.lock().unwrap()[&(2, TrafficClass::Heartbeat)].idle_links.len() == 1;
+    let is_free = || peers.connections.lock()[&(2, TrafficClass::Heartbeat)].idle_links.len() == 1;
     let freed = async {
         while !is_free() {
             tokio::task::yield_now().await;

@@ -390,7 +390,7 @@ pub(crate) fn unexpected_reply(reply: &PeerReply) -> RPCError<TypeConfig> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use allhands_os::sync::Mutex;
 
     use super::super::types::{Entry, LeaderId, Payload};
     use super::*;
@@ -414,7 +414,7 @@ mod tests {
                 panic!("expected `PeerCall::Append`, but got {request:?}")
             };
             let committed = append.committed.map_or(0, |id| id.index);
-            self.0.lock().unwrap().push((append.entries.len(), committed));
+            self.0.lock().push((append.entries.len(), committed));
             let last = append.entries.last().map(|entry| entry.id).or(append.prev_log_id);
             Ok(PeerReply::Append(Ok(last)))
         }
@@ -450,7 +450,7 @@ mod tests {
         let option = RPCOption::new(Duration::from_secs(60));
         let responses = peer.stream_append(stream::iter(requests), option).await.unwrap();
         assert!(responses.all(|response| async move { matches!(response, Ok(Ok(_))) }).await);
-        transport.0.lock().unwrap().clone()
+        transport.0.lock().clone()
     }
 
     #[tokio::test]

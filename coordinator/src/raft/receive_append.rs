@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use allhands_os::sync::Mutex;
 use futures_util::{StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 use tokio::sync::{mpsc, oneshot};
@@ -73,8 +73,7 @@ impl Pipelines {
         from: NodeId,
         position: PipelinePosition,
     ) -> Option<mpsc::Sender<PendingAppend>> {
-        // Poisoning can be ignored, because the map is changed by a single operation.
-        let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_peer = self.by_peer.lock();
         // A late append from before the peer's restart may replace the peer's current pipeline.
         // That is harmless, because the peer then opens a new pipeline.
         if let Some(existing) =

@@ -18,8 +18,9 @@ mod format;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use allhands_os::sync::Mutex;
 use bytes::Bytes;
 
 pub use format::{SnapshotFile, write_state_file};
@@ -139,7 +140,7 @@ impl Snapshots {
             file.sync_all()?;
             File::open(scratch)?.sync_all()?;
         }
-        let _naming = self.publish_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _naming = self.publish_lock.lock();
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let handle =
             SnapshotHandle { dir: self.root.join(directory_name(index, self.next_sequence())) };
@@ -185,9 +186,8 @@ impl Snapshots {
             && handle.dir.file_name().and_then(|name| name.to_str()).and_then(parse_name).is_some()
     }
 
-    /// Ignores poisoning, because the data under this lock is always consistent.
-    fn lock_latest(&self) -> std::sync::MutexGuard<'_, LatestSnapshots> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_latest(&self) -> allhands_os::sync::MutexGuard<'_, LatestSnapshots> {
+        self.state.lock()
     }
 }
 

@@ -7,7 +7,7 @@
 //! other tasks run, so a single task never pays for it.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentBuilder};
 use allhands_common::wire::executor::{FromExecutor, OutcomePart, Outcomes, StartedTaskRef};
 use allhands_os::own_threads;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 use crate::link::Writer;
 use crate::watch;
@@ -331,7 +332,7 @@ impl State {
 
 impl SharedState {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -10,8 +10,8 @@
 //! The scope only serves to give calls with different scopes different processes. The arguments are
 //! a one-row segment in hexadecimal, or `@` and a reference to the blob that holds that segment.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task;
@@ -21,6 +21,7 @@ use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_os::hex;
+use allhands_os::sync::Mutex;
 use allhands_variables::ALLHANDS_INITIALIZER;
 use bytes::Bytes;
 
@@ -70,7 +71,7 @@ pub(crate) fn is_inherited(variable: &str) -> bool {
 /// # Errors
 /// The initializer has failed.
 pub(crate) fn run(value: &str, batch: BatchId) -> Result<(), Cause> {
-    let mut ended = LAST_RESULT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut ended = LAST_RESULT.lock();
     if let Some((_, how)) = ended.as_ref().filter(|(of, how)| how.is_ok() || *of == batch) {
         return how.clone();
     }

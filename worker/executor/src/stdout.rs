@@ -4,12 +4,13 @@
 //! A dedicated thread flushes, because another thread may hold std's lock for ever.
 
 use std::io::{self, Write};
+use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{LazyLock, Mutex};
 use std::thread;
 use std::time::Duration;
 
 use allhands_os::own_threads;
+use allhands_os::sync::Mutex;
 
 /// How long to wait for a flush. After a timeout, no new flush is requested until that one has
 /// ended.
@@ -35,7 +36,7 @@ static FLUSHER: LazyLock<Mutex<Flusher>> = LazyLock::new(|| {
 });
 
 pub(crate) fn flush() {
-    let Ok(mut flusher) = FLUSHER.try_lock() else { return };
+    let Some(mut flusher) = FLUSHER.try_lock() else { return };
     if !flusher.has_timed_out || flusher.done.try_recv().is_ok() {
         _ = flusher.request.send(());
         flusher.has_timed_out = flusher.done.recv_timeout(FLUSH_TIMEOUT).is_err();

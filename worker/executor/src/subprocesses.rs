@@ -6,9 +6,9 @@
 //! kernel had killed it.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use allhands_os::sync::Mutex;
 use allhands_os::{children, machine};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -72,7 +72,7 @@ impl SubprocessMonitor {
 
     #[cold]
     fn check(&self, now_ms: i64) -> bool {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         let had_child = || self.has_child(now_ms) || children::page_faults() != counts.page_faults;
         // Both a child and a kill are needed, so the cheaper check comes first.
         let is_slow = now_ms < self.search_is_slow_until_ms.load(Ordering::Relaxed);

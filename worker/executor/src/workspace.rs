@@ -39,7 +39,7 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 use allhands_calls::lookups::Lookup;
@@ -58,6 +58,7 @@ use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::note::Line;
 use allhands_os::observe::repair::{self, Failed};
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX, unobserved};
+use allhands_os::sync::Mutex;
 use allhands_os::{hex, view};
 use allhands_store::tree::under_root;
 use allhands_variables::{
@@ -273,7 +274,7 @@ fn repair_call(failed: Failed<'_>) -> Option<io::Result<()>> {
 pub fn note_initialized() {
     if let Some((workspace, outputs)) = current().and_then(|it| Some((it, it.outputs.as_ref()?))) {
         // If the outputs cannot be listed, the end of the task says so.
-        _ = unobserved(|| lock(outputs).baseline.keep_new_directories(&workspace.layout));
+        _ = unobserved(|| outputs.lock().baseline.keep_new_directories(&workspace.layout));
     }
 }
 
@@ -323,7 +324,7 @@ pub fn written_files() -> io::Result<WrittenFiles> {
     };
     let Some(root) = &layout.root else { return Ok(WrittenFiles::default()) };
     unobserved(|| {
-        let (changed, special) = lock(outputs).changed_so_far(layout, updates)?;
+        let (changed, special) = outputs.lock().changed_so_far(layout, updates)?;
         let sent = changed.into_keys().filter(|path| under_root(root, path).is_file()).collect();
         Ok(WrittenFiles { sent, special })
     })
@@ -350,7 +351,7 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     let is_private = |directory| {
         workspace.layout.is_output(directory)
             || workspace.layout.is_input(directory)
-            || lock(&workspace.stray_scanner).watches(directory)
+            || workspace.stray_scanner.lock().watches(directory)
     };
     if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
         return Ok(());
@@ -369,20 +370,16 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(0o444))?;
     drop(file);
     if let Some(mount) = workspace.layout.mount() {
-        lock(&workspace.stray_scanner).watch(&missing[1..]);
+        workspace.stray_scanner.lock().watch(&missing[1..]);
         return mount.take_changes(|path| missing.contains(&path)).map(drop);
     }
     for new in missing.into_iter().rev() {
         match workspace.outputs.as_ref().filter(|_| workspace.layout.is_output(new)) {
-            Some(outputs) => lock(outputs).baseline.add(root, new),
-            None => lock(&workspace.stray_scanner).add_to_baseline(root, new),
+            Some(outputs) => outputs.lock().baseline.add(root, new),
+            None => workspace.stray_scanner.lock().add_to_baseline(root, new),
         }
     }
     Ok(())
-}
-
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Layout {
@@ -453,18 +450,18 @@ impl Workspace {
             if let Some(outputs) = self.outputs.as_ref().filter(|_| layout.is_output(path)) {
                 bytecode::forget(layout, path);
                 self.repairs.on_shown(path, &entry.item);
-                let mut outputs = lock(outputs);
+                let mut outputs = outputs.lock();
                 outputs.is_spoiled |= outputs.is_connected_to(path);
             }
             let Some(root) = layout.root.as_ref().filter(|_| !link.is_mounted) else {
                 return Ok(());
             };
             match self.outputs.as_ref().filter(|_| layout.is_output(path)) {
-                Some(outputs) => lock(outputs).baseline.update(layout, root, path, entry),
+                Some(outputs) => outputs.lock().baseline.update(layout, root, path, entry),
                 // The directories above the outputs stay as they are.
                 None if !layout.is_input(path) => Ok(()),
                 None => {
-                    let mut scanner = lock(&self.stray_scanner);
+                    let mut scanner = self.stray_scanner.lock();
                     folder::put(
                         root,
                         path,
@@ -489,7 +486,7 @@ impl Workspace {
 
     /// Whether a task would find an outdated database in this process.
     pub(crate) fn is_spoiled(&self) -> bool {
-        self.outputs.as_ref().is_some_and(|outputs| lock(outputs).is_spoiled)
+        self.outputs.as_ref().is_some_and(|outputs| outputs.lock().is_spoiled)
     }
 
     /// Notes that tasks of `batch` run now.
@@ -512,7 +509,7 @@ impl Workspace {
             let time = time.and_then(|(_, it)| it.parse().ok());
             let time = time.map(|it| SystemTime::UNIX_EPOCH + Duration::from_nanos(it));
             self.updates.clear();
-            lock(outputs).inheritance = Some(Inheritance::new(&self.layout, task, sources, time));
+            outputs.lock().inheritance = Some(Inheritance::new(&self.layout, task, sources, time));
         }
     }
 
@@ -523,7 +520,7 @@ impl Workspace {
 
     fn with_inheritance<R>(&self, act: impl FnOnce(&mut Inheritance) -> R) -> Option<R> {
         let outputs = self.outputs.as_ref()?;
-        unobserved(|| lock(outputs).inheritance.as_mut().map(act))
+        unobserved(|| outputs.lock().inheritance.as_mut().map(act))
     }
 
     /// Unpacks the files of the running task's caller, and those in its dependencies' `outcomes`.
@@ -540,7 +537,7 @@ impl Workspace {
     ) -> io::Result<Option<TaskId>> {
         let outputs = self.outputs.as_ref().filter(|_| calls.spec.cache_step().is_none());
         let Some(outputs) = outputs else { return Ok(None) };
-        unobserved(|| lock(outputs).hand_over(&self.layout, &self.updates, task, calls, is_native))
+        unobserved(|| outputs.lock().hand_over(&self.layout, &self.updates, task, calls, is_native))
     }
 
     /// Records that the running task has submitted a batch.
@@ -567,14 +564,14 @@ impl Workspace {
             let outputs = self.outputs.as_ref();
             let is_new = |path: &Path| {
                 self.layout.is_output(path)
-                    && outputs.is_some_and(|it| !lock(it).baseline.contains(&self.layout, path))
+                    && outputs.is_some_and(|it| !it.lock().baseline.contains(&self.layout, path))
             };
             lookups.extend(self.lookups.take(&self.layout, is_new));
             warnings.extend(self.repairs.end_task(&self.layout, end.has_value));
             let observed = (&self.updates, &self.repairs);
             let collected =
-                outputs.map(|it| lock(it).collect(&self.layout, observed, &end, &mut warnings));
-            lock(&self.stray_scanner).scan(&self.layout, &end, lookups, &mut warnings);
+                outputs.map(|it| it.lock().collect(&self.layout, observed, &end, &mut warnings));
+            self.stray_scanner.lock().scan(&self.layout, &end, lookups, &mut warnings);
             collected
         });
         observe::observe_new_libraries();

@@ -12,7 +12,7 @@ use allhands_worker::folder::mount::Fault;
 use fuser::Errno;
 use tokio::task::spawn_blocking;
 
-use crate::node::{Body, Data, LayerState, Node, NodeId, Pages, lock};
+use crate::node::{Body, Data, LayerState, Node, NodeId, Pages};
 use crate::tree::{Result, SharedTree, Tree};
 
 /// The handles of all descriptors, except those of common inodes, which are numbered.
@@ -34,7 +34,7 @@ impl Tree {
             if has_common_reader {
                 node.pages = Pages::Split;
             }
-            lock(&node.layer.writers).push(inode);
+            node.layer.writers.lock().push(inode);
             return Ok(WRITER);
         }
         let Some((file, _)) = self.common.get(inode) else { return Ok(READER) };
@@ -51,7 +51,7 @@ impl Tree {
     pub(crate) fn close(&mut self, inode: u64, handle: u64) {
         self.common.readers.remove(&handle);
         if let (WRITER, Ok(node)) = (handle, self.node(inode)) {
-            let mut writers = lock(&node.layer.writers);
+            let mut writers = node.layer.writers.lock();
             if let Some(at) = writers.iter().position(|other| *other == inode) {
                 writers.swap_remove(at);
             }

@@ -6,9 +6,10 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use allhands_os::sync::Mutex;
 use fuser::{
     BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
     INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner,
@@ -17,7 +18,7 @@ use fuser::{
 };
 
 use crate::files::Change;
-use crate::node::{Body, Directory, NodeId, lock, now};
+use crate::node::{Body, Directory, NodeId, now};
 use crate::tree::{Caching, Listing, Result, SharedTree, Tree};
 
 const CACHE_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -342,7 +343,7 @@ impl Filesystem for Requests {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let known = lock(&self.listings).remove(&handle.0).filter(|_| offset > 0);
+        let known = self.listings.lock().remove(&handle.0).filter(|_| offset > 0);
         let list = || self.tree.with(|tree| tree.list_with_numbers(inode.0));
         let listing = match known.map_or_else(list, Ok) {
             Ok(listing) => listing,
@@ -354,7 +355,7 @@ impl Filesystem for Requests {
                 break;
             }
         }
-        lock(&self.listings).insert(handle.0, listing);
+        self.listings.lock().insert(handle.0, listing);
         reply.ok();
     }
 
@@ -366,7 +367,7 @@ impl Filesystem for Requests {
         _: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        lock(&self.listings).remove(&handle.0);
+        self.listings.lock().remove(&handle.0);
         reply.ok();
     }
 

@@ -6,17 +6,18 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 
 use allhands_common::sorted::SortedSet;
+use allhands_os::sync::Mutex;
 use allhands_store::attributes::to_system_time;
 use allhands_store::folder::Entry;
 use allhands_store::tree::under_root;
 use allhands_worker::folder::mount::{FileSystem, Layer, LayerConfig};
 use fuser::{INodeNo, Notifier};
 
-use crate::node::{Body, DIRECTORY_MODE, Data, Directory, LayerState, Node, NodeId, lock, now};
+use crate::node::{Body, DIRECTORY_MODE, Data, Directory, LayerState, Node, NodeId, now};
 use crate::tree::{ROOT, SharedTree, Tree};
 
 /// The offset that asks the kernel to drop only the attributes of an inode, and not its pages.
@@ -162,11 +163,11 @@ impl Layer for MountedLayer {
     fn take_changes(&self) -> SortedSet<PathBuf> {
         // What was written to a file that is still open may be only in the kernel's pages. It
         // writes them back before it drops them.
-        let open = BTreeSet::from_iter(lock(&self.state.writers).clone());
+        let open = BTreeSet::from_iter(self.state.writers.lock().clone());
         for node in open {
             _ = self.layers.notifier.inval_inode(INodeNo(node), 0, 0);
         }
-        std::mem::take(&mut lock(&self.state.changes))
+        std::mem::take(&mut self.state.changes.lock())
     }
 
     fn revert(&self, paths: Vec<PathBuf>, kept_directories: Vec<PathBuf>) {
@@ -179,7 +180,7 @@ impl Layer for MountedLayer {
             for path in kept_directories.iter().chain(&paths) {
                 self.reset(tree, path, stale);
                 // A process in the background may have written it again.
-                lock(&self.state.changes).remove(path);
+                self.state.changes.lock().remove(path);
             }
         });
     }

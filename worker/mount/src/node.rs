@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::folder::{Attributes, FileTime};
+use allhands_os::sync::Mutex;
 use allhands_store::attributes::to_system_time;
 use allhands_store::folder::{Entry, FileEntry, pack};
 use allhands_store::tree::stamp::User;
@@ -108,10 +109,6 @@ impl Data {
             Self::Disk { bytes, .. } => *bytes,
         }
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The clock by which the kernel dates files. A finer one would be ahead of it.

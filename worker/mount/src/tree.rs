@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 
+use allhands_os::sync::Mutex;
 use allhands_store::folder::Entry;
 use allhands_store::tree::stamp::User;
 use allhands_worker::folder::Contents;
@@ -14,8 +15,7 @@ use fuser::{Errno, FileAttr, FileType, INodeNo};
 
 use crate::common::CommonFiles;
 use crate::node::{
-    Body, Data, Directory, LayerState, Node, NodeId, Pages, common_inode, directory_attributes,
-    lock, now,
+    Body, Data, Directory, LayerState, Node, NodeId, Pages, common_inode, directory_attributes, now,
 };
 
 /// The directory of the layers, which is no node.
@@ -73,7 +73,7 @@ impl SharedTree {
     }
 
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Tree) -> T) -> T {
-        let mut tree = lock(&self.tree);
+        let mut tree = self.tree.lock();
         let done = work(&mut tree);
         let garbage = std::mem::take(&mut tree.garbage);
         drop(tree);
@@ -295,7 +295,7 @@ impl Tree {
     pub(crate) fn note_change(&self, id: NodeId) {
         let Some(node) = self.nodes.get(&id) else { return };
         let paths = node.links.iter().filter_map(|(parent, name)| self.path_of((*parent, name)));
-        lock(&node.layer.changes).extend(paths);
+        node.layer.changes.lock().extend(paths);
     }
 
     /// Records that a task makes or removes a name. Fails if the directory is gone.
@@ -303,7 +303,7 @@ impl Tree {
         let path = self.path_of(place).ok_or(Errno::ENOENT)?;
         let parent = self.node(place.0)?;
         parent.set_times(now());
-        lock(&parent.layer.changes).insert(path);
+        parent.layer.changes.lock().insert(path);
         Ok(())
     }
 

@@ -3,12 +3,13 @@
 //! All waiters for one blob share one request. The request is sent for the first waiter, to each
 //! new leader, and again if the holders that the leader listed fail to deliver.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::FromWorker;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_transfer::inquiry::{HolderInquiry, HolderUpdates, NoHolderReason};
 use allhands_transfer::obtain::HolderLookup;
 use tokio::sync::{mpsc, watch};
@@ -50,7 +51,7 @@ impl HolderRequests {
     }
 
     fn lock_requests(&self) -> MutexGuard<'_, SortedMap<BlobId, OpenRequest>> {
-        self.by_blob.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_blob.lock()
     }
 
     /// Adds a waiter for a blob. The first waiter asks the leader for its holders.

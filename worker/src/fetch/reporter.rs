@@ -5,7 +5,7 @@
 //! recent for the store's size, only that blob is looked up.
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, BlobRef, CHUNK_BYTES};
@@ -13,6 +13,7 @@ use allhands_common::limit::{BLOB_UPDATES_MAX, WORKER_BLOBS_MAX};
 use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::worker::FromWorker;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::blobs::{BlobInfo, Store};
 use tokio::sync::{Notify, mpsc};
 
@@ -73,7 +74,7 @@ fn for_message<'a>(blobs: impl IntoIterator<Item = &'a Listed>) -> Vec<(BlobRef,
 
 impl BlobReporter {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// The list of blobs for a new registration.

@@ -5,11 +5,12 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use allhands_common::blob::{BlobRef, CHUNK_BYTES};
 use allhands_common::chain::chain;
 use allhands_common::hash_map::HashMap;
+use allhands_os::sync::{Mutex, RwLock, RwLockReadGuard};
 use allhands_store::folder::pack::{self, Table};
 use allhands_store::folder::{FileEntry, History, Part};
 use allhands_store::map::Map;
@@ -55,10 +56,6 @@ struct Source {
     chunks_ahead: Mutex<Vec<Range<u64>>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Contents {
     pub(super) fn new(requester: Requester) -> Self {
         Self {
@@ -70,7 +67,7 @@ impl Contents {
     }
 
     pub fn history(&self) -> RwLockReadGuard<'_, History> {
-        self.history.read().unwrap_or_else(PoisonError::into_inner)
+        self.history.read()
     }
 
     /// The runtime on which to call [`Self::read`].
@@ -92,7 +89,7 @@ impl Contents {
             let this = Arc::clone(self);
             let extend = move || {
                 let bytes = this.map(blob, 0..blob.bytes)?;
-                let mut history = this.history.write().unwrap_or_else(PoisonError::into_inner);
+                let mut history = this.history.write();
                 // The work of a cancelled caller may have ended meanwhile.
                 if history.version_count() == known { history.extend(&bytes) } else { Ok(()) }
             };
@@ -102,7 +99,7 @@ impl Contents {
 
     /// Like [`Self::read`], if that needs nothing from another machine. Blocks on the disk.
     pub fn read_stored(self: &Arc<Self>, file: FileEntry, range: Range<u64>) -> Option<Bytes> {
-        let source = Arc::clone(lock(&self.state).sources.get(&file.number)?);
+        let source = Arc::clone(self.state.lock().sources.get(&file.number)?);
         self.read_from(&source, file, range).ok()
     }
 
@@ -146,7 +143,7 @@ impl Contents {
     }
 
     fn source_of(self: &Arc<Self>, file: FileEntry) -> Arc<Source> {
-        let State { sources, read_ahead } = &mut *lock(&self.state);
+        let State { sources, read_ahead } = &mut *self.state.lock();
         if !sources.contains_key(&file.number) {
             let pack_of = |number| Some(sources.get(&number)?.files.clone());
             for files in read_ahead.plan(self.history().file_sizes(), file.number, pack_of) {
@@ -177,17 +174,17 @@ impl Contents {
         let begun = Instant::now();
         let (blob, guard) = self.requester.fetch(&source.part(), known, 0..u64::MAX).await?;
         if known != Some(blob) {
-            lock(&self.state).read_ahead.note_fetch(begun.elapsed());
+            self.state.lock().read_ahead.note_fetch(begun.elapsed());
             let this = Arc::clone(self);
             let table = run_blocking(move || Table::decode(&this.map(blob, 0..blob.bytes)?)).await;
-            *lock(&source.blob) = Some((blob, Some(table.map_err(|it| it.to_string())?.into())));
+            *source.blob.lock() = Some((blob, Some(table.map_err(|it| it.to_string())?.into())));
         }
         Ok(guard)
     }
 
     async fn fetch_chunks(&self, source: &Source, bytes: Range<u64>) -> Result<BlobGuard, String> {
         let (blob, guard) = self.requester.fetch(&source.part(), source.blob(), bytes).await?;
-        *lock(&source.blob) = Some((blob, None));
+        *source.blob.lock() = Some((blob, None));
         Ok(guard)
     }
 
@@ -197,7 +194,7 @@ impl Contents {
         file: FileEntry,
         range: Range<u64>,
     ) -> io::Result<Bytes> {
-        let (blob, table) = lock(&source.blob).clone().ok_or(io::ErrorKind::NotFound)?;
+        let (blob, table) = source.blob.lock().clone().ok_or(io::ErrorKind::NotFound)?;
         if let Some(table) = table {
             let index = (file.number - source.files.start) as usize;
             return Ok(table.read(&self.map(blob, 0..blob.bytes)?, index, range)?.into());
@@ -220,7 +217,7 @@ impl Contents {
         let behind = (chunk.saturating_sub(most)..chunk).rev().take_while(is_stored).count() as u64;
         let window = most.min(if chunk == 0 { 4 } else { 1 + 8 * behind });
         let end = blob.bytes.div_ceil(CHUNK).min(chunk + 1 + window);
-        let mut ahead = lock(&source.chunks_ahead);
+        let mut ahead = source.chunks_ahead.lock();
         let is_missing =
             |chunk: &u64| !is_stored(chunk) && !ahead.iter().any(|it| it.contains(chunk));
         // Waiting until half of the window is missing makes fewer requests.
@@ -233,7 +230,7 @@ impl Contents {
         let source = Arc::clone(source);
         self.runtime().spawn(async move {
             _ = this.fetch_chunks(&source, start * CHUNK..end * CHUNK).await;
-            lock(&source.chunks_ahead).retain(|chunks| *chunks != (start..end));
+            source.chunks_ahead.lock().retain(|chunks| *chunks != (start..end));
         });
     }
 
@@ -251,6 +248,6 @@ impl Source {
     }
 
     fn blob(&self) -> Option<BlobRef> {
-        lock(&self.blob).as_ref().map(|(blob, _)| *blob)
+        self.blob.lock().as_ref().map(|(blob, _)| *blob)
     }
 }

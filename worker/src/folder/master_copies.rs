@@ -7,9 +7,10 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, fchown};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::Mutex;
 use allhands_store::folder::FileEntry;
 use allhands_store::tree::stamp::User;
 
@@ -48,13 +49,7 @@ impl MasterCopies {
         name: &OsStr,
         file: FileEntry,
     ) -> io::Result<Arc<MasterCopy>> {
-        let entry = Arc::clone(
-            self.by_number
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .entry(file.number)
-                .or_default(),
-        );
+        let entry = Arc::clone(self.by_number.lock().entry(file.number).or_default());
         let mut entry = entry.lock().await;
         if let Some(master_copy) = entry.upgrade() {
             return Ok(master_copy);

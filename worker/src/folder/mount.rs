@@ -15,9 +15,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::sorted::SortedSet;
+use allhands_os::sync::Mutex;
 use allhands_os::{account, fd_passing};
 use allhands_store::tree::stamp::User;
 use rustix::process::{getegid, geteuid};
@@ -170,14 +171,14 @@ impl Mounter {
 impl Mount {
     /// Whether new executors can still join its namespace.
     pub(super) fn is_alive(&self) -> bool {
-        let mut process = self.holder.process.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut process = self.holder.process.lock();
         process.as_mut().is_some_and(|process| matches!(process.try_wait(), Ok(None)))
     }
 }
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        if let Some(mut process) = self.process.get_mut().ok().and_then(Option::take) {
+        if let Some(mut process) = self.process.get_mut().take() {
             // Unmounting takes time, and the runtime may be shutting down.
             _ = std::thread::Builder::new()
                 .name("allhands-unmount".into())

@@ -1,12 +1,13 @@
 //! Chooses whether a program is downloaded from another worker or through the relay, and remembers
 //! which of the two was unreachable.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use allhands_common::role::Role;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::Holder;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 /// How long an unreachable kind of source is avoided. Behind a firewall each try takes three
 /// seconds, which would otherwise delay every new program.
@@ -25,7 +26,7 @@ pub(super) struct Reachability(Arc<Mutex<SortedMap<Role, Instant>>>);
 
 impl Reachability {
     fn lock(&self) -> MutexGuard<'_, SortedMap<Role, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn mark_unreachable(&self, from: Role, now: Instant) {

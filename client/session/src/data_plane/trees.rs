@@ -18,7 +18,7 @@ mod sources;
 use std::collections::VecDeque;
 use std::io::Read;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_calls::error::{Error, chain};
@@ -30,6 +30,7 @@ use allhands_common::net::host_port::cache_directory;
 use allhands_common::options;
 use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_os::machine;
+use allhands_os::sync::{Mutex, MutexGuard};
 pub use allhands_store::folder::Check;
 pub use allhands_store::folder::inventory::Inventory;
 pub use allhands_store::folder::runs::RunLog;
@@ -94,7 +95,7 @@ struct PackingState {
 
 impl Trees {
     fn get(&self, tree: TreeId) -> Option<Arc<ServedTree>> {
-        let mut all = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.served.lock();
         let position = all.iter().position(|served| served.source.id == tree);
         let served = match position.and_then(|at| all.remove(at)) {
             Some(served) => served,
@@ -113,7 +114,7 @@ impl Trees {
     /// Stops packing, and withdraws the blobs.
     pub(super) fn shut_down(&self) {
         self.parts.shut_down();
-        for served in self.served.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        for served in self.served.lock().drain(..) {
             let mut state = served.state();
             state.to_pack.clear();
             state.progress.finish();
@@ -224,7 +225,7 @@ impl DataPlane {
 
 impl ServedTree {
     fn state(&self) -> MutexGuard<'_, PackingState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Encodes the queued packs and stores them as blobs, until the queue is empty.

@@ -1,6 +1,6 @@
 //! Gives the program's subscriber or logger what a task has logged, as if it had run here.
 
-use std::sync::{LazyLock, Mutex, OnceLock};
+use std::sync::{LazyLock, OnceLock};
 use std::{array, error, fmt};
 
 use allhands_calls::event::filter::{self, Inquiry};
@@ -8,6 +8,7 @@ use allhands_calls::event::{Callsite, Entry, Event, Value};
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::TaskId;
 use allhands_common::wire::note::{Level, Line};
+use allhands_os::sync::Mutex;
 use tracing::field::{self, Field, FieldSet, ValueSet};
 use tracing::level_filters::LevelFilter;
 use tracing::metadata::Kind;
@@ -15,7 +16,7 @@ use tracing::span::EnteredSpan;
 use tracing::{Metadata, Span, dispatcher};
 use tracing_core::{Callsite as _, Interest, callsite};
 
-use super::{TASK_TARGET, emit_log_line, lock};
+use super::{TASK_TARGET, emit_log_line};
 
 /// `tracing` takes values only as an array. Further fields are left out.
 const FIELDS_MAX: usize = 64;
@@ -125,7 +126,7 @@ pub(crate) fn is_wanted(inquiry: &[u8]) -> bool {
 }
 
 fn subscriber_wants(callsite: &Callsite, kind: Kind) -> bool {
-    lock(&rebuild(callsite, kind).is_wanted).unwrap_or(true)
+    rebuild(callsite, kind).is_wanted.lock().unwrap_or(true)
 }
 
 /// Calls `emit` with the metadata and values of `entry`, if the subscriber wants it.
@@ -185,7 +186,7 @@ struct TaskError(String, #[source] Option<Box<Self>>);
 fn rebuild(callsite: &Callsite, kind: Kind) -> &'static RebuiltCallsite {
     static KNOWN: LazyLock<Mutex<HashMap<&Callsite, &RebuiltCallsite>>> =
         LazyLock::new(Mutex::default);
-    let mut known = lock(&KNOWN);
+    let mut known = KNOWN.lock();
     if let Some(rebuilt) = known.get(callsite) {
         return rebuilt;
     }
@@ -219,7 +220,7 @@ struct RebuiltCallsite {
 impl callsite::Callsite for RebuiltCallsite {
     fn set_interest(&self, interest: Interest) {
         let is_wanted = !interest.is_never();
-        if lock(&self.is_wanted).replace(is_wanted) == Some(!is_wanted) {
+        if self.is_wanted.lock().replace(is_wanted) == Some(!is_wanted) {
             filter::note_change();
         }
     }

@@ -5,7 +5,7 @@
 //! call, the value is fetched only when the program reads it, so a pipeline's intermediate results
 //! stay on workers.
 
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use allhands_calls::promise::{FetchedValue, Promise, Settled};
@@ -117,7 +117,7 @@ impl Session {
                 |table: &mut SubmitTable| table.unfetched_values.0.contains_key(&value.id.task);
             let waited =
                 self.submits.calls_ended.wait_timeout_while(table, FINAL_FETCH_TIMEOUT, is_missing);
-            let waited = waited.unwrap_or_else(PoisonError::into_inner);
+            let waited = waited;
             if waited.1.timed_out() {
                 return;
             }

@@ -5,11 +5,12 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::panic::Location;
-use std::sync::{OnceLock, PoisonError, RwLock};
+use std::sync::OnceLock;
 
 use allhands_common::function::FunctionName;
 use allhands_common::policy::Function;
 use allhands_executor as executor;
+use allhands_os::sync::RwLock;
 
 use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, Task, find_task};
@@ -120,10 +121,10 @@ fn get_or_create_state(entry: &'static Entry) -> &'static FunctionState {
     let find =
         |all: &Option<HashMap<_, _>>| all.as_ref().and_then(|all| all.get(&address).copied());
 
-    let existing = find(&STATES.read().unwrap_or_else(PoisonError::into_inner));
+    let existing = find(&STATES.read());
     let state = existing.unwrap_or_else(|| {
         let made = FunctionState::new(entry);
-        let mut all = STATES.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = STATES.write();
         all.get_or_insert_default().entry(address).or_insert_with(|| Box::leak(Box::new(made)))
     });
     LAST_USED.set(Some((entry, state)));

@@ -2,7 +2,7 @@
 //! immediately, in chunks.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_calls::context;
@@ -19,6 +19,7 @@ use allhands_common::segment::{
 };
 use allhands_common::wire::client::{CommittedTasks, DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_executor::panics;
+use allhands_os::sync::Mutex;
 use allhands_session::thread::start_with_fake;
 use bytes::Bytes;
 
@@ -162,7 +163,7 @@ impl Fake {
             } => {
                 let context = context.bytes;
                 let place = {
-                    let opened = &mut self.told.lock().unwrap().opened;
+                    let opened = &mut self.told.lock().opened;
                     opened.push(((*spec).clone(), 0));
                     opened.len() - 1
                 };
@@ -196,7 +197,7 @@ impl Fake {
                 self.end(batch, rest);
             }
             FromClient::CancelTasks { batch, range } => {
-                self.told.lock().unwrap().cancelled.push(range);
+                self.told.lock().cancelled.push(range);
                 if self.batches.get(&batch).is_some_and(|batch_state| batch_state.kept) {
                     self.cancel(batch, range);
                 }
@@ -207,10 +208,10 @@ impl Fake {
                     self.batches.get(batch).is_some_and(|batch_state| batch_state.kept)
                 };
                 let released = done.map(|(batch, _)| batch).filter(kept);
-                self.told.lock().unwrap().released.extend(released);
+                self.told.lock().released.extend(released);
             }
             FromClient::Await(awaited) => {
-                self.told.lock().unwrap().awaited.extend(&awaited);
+                self.told.lock().awaited.extend(&awaited);
                 let given = awaited.into_iter().map(|awaited| OutcomeReply {
                     awaited,
                     first_task_index: awaited.task.index,
@@ -304,7 +305,7 @@ impl Fake {
         // arrived.
         let ready = batch_state.tasks / size > batch_state.waiting[0].0 / size;
         {
-            let mut told = self.told.lock().unwrap();
+            let mut told = self.told.lock();
             told.opened[batch_state.place].1 = batch_state.tasks;
             told.longest = told.longest.max(segment.len());
             told.dependencies.extend(dependencies);

@@ -1,10 +1,11 @@
 //! Tests of `n_jobs(1)`, which runs tasks on the caller's thread.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use allhands_os::sync::Mutex;
 use futures_util::StreamExt;
 
 use super::{Odd, even, fails_at_three, square};
@@ -177,9 +178,9 @@ fn error_names_the_unserializable_argument() {
 fn progress_is_reported_at_least_at_the_end() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let own = Arc::clone(&seen);
-    let parallel = inline().progress(move |progress| own.lock().unwrap().push(progress.clone()));
+    let parallel = inline().progress(move |progress| own.lock().push(progress.clone()));
     parallel.run((0..10).map(delayed(square))).unwrap();
-    let seen = seen.lock().unwrap();
+    let seen = seen.lock();
     let last = seen.last().unwrap();
     assert_eq!((last.done, last.failed, last.total), (10, 0, Some(10)));
 }

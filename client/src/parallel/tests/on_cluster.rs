@@ -1,13 +1,14 @@
 //! Tests of the whole client: the caller's thread, the session's thread and the protocol.
 
 use std::cell::Cell;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::limit::SEGMENT_BYTES_MAX;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
+use allhands_os::sync::Mutex;
 use futures_util::StreamExt;
 use serde::ser::Error as _;
 use serde::{Deserialize, Serialize, Serializer};
@@ -117,7 +118,7 @@ fn timeout_of_one_call_does_not_apply_to_others_in_the_same_run() {
     let calls =
         [plain(1).timeout(timeout), plain(2), plain(3).timeout(timeout), plain(4), plain(5)];
     assert_eq!(Parallel::new().on(&cluster).run(calls).unwrap(), [1, 4, 9, 16, 25]);
-    let opened = told.lock().unwrap().opened.clone();
+    let opened = told.lock().opened.clone();
     let parts: Vec<_> =
         opened.iter().map(|(spec, tasks)| (spec.policy.timeout_ms, *tasks)).collect();
     assert_eq!(parts, [(Some(10), 2), (None, 3)]);
@@ -131,7 +132,7 @@ fn speculate_on_a_call_overrides_its_parallel() {
         let calls = [plain(1), plain(2).speculate(!default), plain(3).speculate(default)];
         let parallel = Parallel::new().on(&cluster).speculate(default);
         assert_eq!(parallel.run(calls).unwrap(), [1, 4, 9]);
-        let opened = told.lock().unwrap().opened.clone();
+        let opened = told.lock().opened.clone();
         let mut parts: Vec<_> =
             opened.iter().map(|(spec, tasks)| (*tasks, spec.options.speculates)).collect();
         parts.sort_unstable();
@@ -166,7 +167,7 @@ fn parallel_calls_with_one_task_each_are_combined_into_shared_batches() {
     assert_eq!(parallel.run([delayed(fails_at_three)(4)]).unwrap(), [4]);
     // A batch is closed after an idle second, so each second that passes may add one more batch.
     let pauses = begun.elapsed().as_secs() as usize;
-    let opened = told.lock().unwrap().opened.clone();
+    let opened = told.lock().opened.clone();
     let tasks: u32 = opened.iter().map(|(_, tasks)| tasks).sum();
     assert_eq!(tasks, 5004);
     let ends_with = |spec: &BatchSpec, what: &str| spec.functions[0].label.ends_with(what);
@@ -192,7 +193,7 @@ fn parallel_call_with_a_deadline_or_a_preference_for_threads_gets_its_own_batch(
         assert_eq!(parallel().run([delayed(square)(2), delayed(square)(3)]).unwrap(), [4, 9]);
         assert_eq!(parallel().timeout(hour).run([delayed(square)(2)]).unwrap(), [4]);
     }
-    let opened = told.lock().unwrap().opened.clone();
+    let opened = told.lock().opened.clone();
     let (timed, others): (Vec<_>, Vec<_>) =
         opened.iter().partition(|(spec, _)| spec.policy.timeout_ms.is_some());
     let tasks = |of: Vec<&(BatchSpec, u32)>| of.iter().map(|(_, tasks)| *tasks).collect::<Vec<_>>();
@@ -219,7 +220,7 @@ fn large_arguments_of_separate_runs_are_never_batched_beyond_the_size_limit() {
     for (call, size) in calls.into_iter().zip(sizes) {
         assert_eq!(call.wait().unwrap(), [size]);
     }
-    let longest = told.lock().unwrap().longest;
+    let longest = told.lock().longest;
     assert!(
         longest <= SEGMENT_BYTES_MAX,
         "no segment should exceed the size limit, but one has {longest} bytes"
@@ -231,8 +232,7 @@ fn n_jobs_option_is_copied_to_every_batch_of_a_run() {
     let (cluster, told) = watched(Manner::default());
     let calls = (1..=4).map(|n| delayed(square)(n).timeout(Duration::from_secs(n)));
     assert_eq!(Parallel::new().on(&cluster).n_jobs(2).run(calls).unwrap(), [1, 4, 9, 16]);
-    let caps: Vec<i32> =
-        told.lock().unwrap().opened.iter().map(|(spec, _)| spec.policy.n_jobs).collect();
+    let caps: Vec<i32> = told.lock().opened.iter().map(|(spec, _)| spec.policy.n_jobs).collect();
     assert_eq!(caps, [2, 2, 2, 2]);
 }
 
@@ -284,11 +284,11 @@ fn dropped_parallel_run_cancels_only_its_own_task() {
     let calls = [1, 2, 3].map(|n| parallel.start([delayed(square)(n)]).unwrap());
     let until = |is_so: &dyn Fn(&Told) -> bool| {
         let begun = Instant::now();
-        while !is_so(&told.lock().unwrap()) {
+        while !is_so(&told.lock()) {
             assert!(
                 begun.elapsed() < Duration::from_secs(30),
                 "the cluster should get the awaited message within 30 s: {:?}",
-                told.lock().unwrap()
+                told.lock()
             );
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -297,7 +297,7 @@ fn dropped_parallel_run_cancels_only_its_own_task() {
     let [_first, unwanted, _last] = calls;
     drop(unwanted);
     until(&|told| !told.cancelled.is_empty());
-    assert_eq!(told.lock().unwrap().cancelled, [TaskRange::new(1, 2)]);
+    assert_eq!(told.lock().cancelled, [TaskRange::new(1, 2)]);
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn run_with_too_many_tasks_for_one_batch_is_split_into_several() {
     assert_eq!(parallel.run(calls()).unwrap()[most as usize + 5], square(most + 5));
     let results = parallel.run_iter((0..).map(delayed(square)));
     assert!((0..2 * most).zip(results).all(|(n, result)| result.unwrap() == square(n)));
-    let tasks: Vec<_> = told.lock().unwrap().opened.iter().map(|(_, tasks)| *tasks).collect();
+    let tasks: Vec<_> = told.lock().opened.iter().map(|(_, tasks)| *tasks).collect();
     assert_eq!(tasks[..5], [PART_TASKS_MAX, PART_TASKS_MAX, 10, PART_TASKS_MAX, PART_TASKS_MAX]);
 }
 
@@ -345,12 +345,12 @@ fn map_with_passes_its_shared_value_to_every_task() {
 fn endless_iterator_is_consumed_only_up_to_the_read_ahead_limit() {
     let cluster = cluster(Manner::default());
     let pulled = Mutex::new(0usize);
-    let calls = (0u64..).inspect(|_| *pulled.lock().unwrap() += 1).map(delayed(square));
+    let calls = (0u64..).inspect(|_| *pulled.lock() += 1).map(delayed(square));
     let parallel = Parallel::new().on(&cluster).pre_dispatch(10);
     let mut results = parallel.run_iter(calls);
     for n in 0..100 {
         assert_eq!(results.next().unwrap().unwrap(), square(n));
-        assert!(*pulled.lock().unwrap() <= n as usize + 1 + 10);
+        assert!(*pulled.lock() <= n as usize + 1 + 10);
     }
     drop(results);
     let adaptive = Parallel::new().on(&cluster);
@@ -415,13 +415,12 @@ fn progress_has_a_total_once_an_iterator_of_unknown_length_has_ended() {
     let cluster = cluster(Manner::default());
     let total = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&total);
-    let parallel =
-        Parallel::new().on(&cluster).progress(move |now| *shown.lock().unwrap() = now.total);
+    let parallel = Parallel::new().on(&cluster).progress(move |now| *shown.lock() = now.total);
     let calls = || (0..10u64).filter(|n| *n != 3).map(delayed(square));
     parallel.run(calls()).unwrap();
-    assert_eq!(total.lock().unwrap().take(), Some(9));
+    assert_eq!(total.lock().take(), Some(9));
     assert_eq!(parallel.run_iter(calls()).count(), 9);
-    assert_eq!(total.lock().unwrap().take(), Some(9));
+    assert_eq!(total.lock().take(), Some(9));
 }
 
 #[test]
@@ -435,10 +434,10 @@ fn every_way_of_running_parallel_reports_progress() {
             .on(&cluster)
             .n_jobs(n_jobs)
             .on_error(Collect)
-            .progress(move |progress| own.lock().unwrap().push(progress.clone()));
+            .progress(move |progress| own.lock().push(progress.clone()));
         let calls = || (0..10).map(delayed(fails_at_three));
         let last = |what: &str| {
-            let seen = std::mem::take(&mut *seen.lock().unwrap());
+            let seen = std::mem::take(&mut *seen.lock());
             let last =
                 seen.last().unwrap_or_else(|| panic!("{what} should have reported progress"));
             assert_eq!((last.done, last.failed, last.total), (10, 1, Some(10)), "{what}");

@@ -4,10 +4,10 @@
 
 use std::num::NonZero;
 use std::sync::mpsc::{TrySendError, sync_channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
+use allhands_os::sync::Mutex;
 use serde::ser::{Error as _, Serialize, SerializeTupleStruct, Serializer};
 
 use super::Refused;
@@ -108,7 +108,7 @@ pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<ArrayDigest
     };
     let work = Mutex::new(bytes.chunks(CHUNK_SIZE).zip(&mut chunks));
     let hash_chunks = || {
-        let next = || lock(&work).next();
+        let next = || work.lock().next();
         while let Some((chunk, id)) = next() {
             *id = ChunkId::of(chunk);
         }
@@ -160,15 +160,15 @@ fn hash_in_parallel(fill: FillBufferFn<'_>) -> Result<Manifest, Refused> {
     let spare = Mutex::new(Vec::new());
     let hash = |(index, buffer): (usize, Vec<u8>)| {
         let id = ChunkId::of(&buffer);
-        lock(&hashed).push((index, id));
-        lock(&spare).push(buffer);
+        hashed.lock().push((index, id));
+        spare.lock().push(buffer);
     };
     // The channel holds enough chunks to keep the other threads busy while this thread hashes a
     // chunk itself.
     let (sender, receiver) = sync_channel(2 * others);
     let receiver = Mutex::new(receiver);
     let hash_chunks = || {
-        let next = || lock(&receiver).recv().ok();
+        let next = || receiver.lock().recv().ok();
         while let Some(chunk) = next() {
             hash(chunk);
         }
@@ -181,7 +181,7 @@ fn hash_in_parallel(fill: FillBufferFn<'_>) -> Result<Manifest, Refused> {
         let mut bytes = 0;
         let sender = sender;
         for index in 0.. {
-            let buffer = lock(&spare).pop();
+            let buffer = spare.lock().pop();
             let mut buffer = buffer.unwrap_or_else(|| vec![0; CHUNK_SIZE]);
             let filled = fill(&mut buffer).map_err(Refused::custom)?;
             bytes += filled as u64;
@@ -200,12 +200,8 @@ fn hash_in_parallel(fill: FillBufferFn<'_>) -> Result<Manifest, Refused> {
         hash_chunks();
         Ok(bytes)
     })?;
-    let mut hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut hashed = hashed.into_inner();
     hashed.sort_unstable_by_key(|(index, _)| *index);
     let chunks = hashed.into_iter().map(|(_, id)| id).collect();
     Manifest::new(bytes, chunks).map_err(Refused::custom)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

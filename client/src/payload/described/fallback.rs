@@ -8,9 +8,9 @@
 
 use std::any::TypeId;
 use std::cell::Cell;
-use std::sync::{Mutex, PoisonError};
 
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -97,11 +97,11 @@ static ECHOES_BY_TYPE: Mutex<SortedMap<TypeId, Echo>> = Mutex::new(SortedMap::ne
 
 /// Registers a type's round-trip function, with which [`decode`] checks a read mode.
 pub(crate) fn register_echo(type_id: TypeId, echo: Echo) {
-    ECHOES_BY_TYPE.lock().unwrap_or_else(PoisonError::into_inner).insert(type_id, echo);
+    ECHOES_BY_TYPE.lock().insert(type_id, echo);
 }
 
 fn registered_echo(type_id: TypeId) -> Option<Echo> {
-    ECHOES_BY_TYPE.lock().unwrap_or_else(PoisonError::into_inner).get(&type_id).copied()
+    ECHOES_BY_TYPE.lock().get(&type_id).copied()
 }
 
 thread_local! {

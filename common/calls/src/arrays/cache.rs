@@ -2,9 +2,10 @@
 //! worker needs the space.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 
+use allhands_os::sync::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 use super::mapping::Mapping;
@@ -38,7 +39,7 @@ impl LastUsed {
 
 /// Caches `mapping`, and evicts others if necessary.
 pub fn insert(mapping: &Arc<Mapping>) {
-    let mut cached = CACHED_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cached = CACHED_MAPPINGS.lock();
     // A mapping of a deleted file keeps its disk space in use. Checking for that takes a system
     // call, so only large mappings are checked.
     let is_stale = |cached: &mut Arc<Mapping>| {
@@ -63,8 +64,7 @@ pub fn insert(mapping: &Arc<Mapping>) {
 
 /// Empties the cache. Mappings that tasks still use stay mapped.
 pub fn clear() {
-    let evicted =
-        std::mem::take(&mut *CACHED_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner));
+    let evicted = std::mem::take(&mut *CACHED_MAPPINGS.lock());
     drop(evicted);
 }
 

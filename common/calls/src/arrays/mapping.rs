@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
 use allhands_common::blob::{BlobId, BlobRef, Content, FileRef};
 use allhands_common::chain::chain;
@@ -20,6 +20,7 @@ use allhands_common::id::ClusterId;
 use allhands_common::limit::SESSION_PINS_MAX;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::KeepRequest;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, install_sigbus_handler};
@@ -289,7 +290,7 @@ impl Mapping {
                 return Err(Error::new(ErrorKind::Shape(what.into())));
             }
         };
-        let mut replication = self.replication.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replication = self.replication.lock();
         let replicas = workers.max(1);
         if !pinner.pin_blob(KeepRequest {
             blob,
@@ -305,7 +306,7 @@ impl Mapping {
 
     /// The number of replicas requested with `replicate`, if any.
     pub fn replicas(&self) -> Option<u8> {
-        let replication = self.replication.lock().unwrap_or_else(PoisonError::into_inner);
+        let replication = self.replication.lock();
         replication.as_ref().map(|replication| replication.replica_count)
     }
 
@@ -405,7 +406,7 @@ impl FileOfferGuards {
         cluster: ClusterId,
         offer: impl FnOnce() -> Result<Box<dyn BlobOfferGuard>>,
     ) -> Result<()> {
-        let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.0.lock();
         if !offers.iter().any(|(other, _)| *other == cluster) {
             offers.push((cluster, offer()?));
         }
@@ -431,7 +432,7 @@ fn handles_may_leave_machine() -> bool {
 static LIVE_MAPPINGS: Mutex<SortedMap<Content, Vec<Weak<Mapping>>>> = Mutex::new(SortedMap::new());
 
 fn lock_live_mappings() -> MutexGuard<'static, SortedMap<Content, Vec<Weak<Mapping>>>> {
-    LIVE_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner)
+    LIVE_MAPPINGS.lock()
 }
 
 /// Clears the registry in the child of a fork, because the mappings belong to the parent's

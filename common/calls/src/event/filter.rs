@@ -1,11 +1,12 @@
 //! What executors ask about their program's filter, and whether the answers still hold.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::codec;
 use allhands_common::hash_map::HashMap;
 use allhands_common::wire::log_filter::CALLSITE_BYTES_MAX;
+use allhands_os::sync::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::Callsite;
@@ -64,7 +65,7 @@ pub fn count_changes() -> u32 {
 
 fn logger_answers() -> MutexGuard<'static, HashMap<Callsite, bool>> {
     static ANSWERS: LazyLock<Mutex<HashMap<Callsite, bool>>> = LazyLock::new(Mutex::default);
-    ANSWERS.lock().unwrap_or_else(PoisonError::into_inner)
+    ANSWERS.lock()
 }
 
 fn is_enabled(callsite: &Callsite) -> bool {

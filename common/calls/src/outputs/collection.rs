@@ -5,12 +5,13 @@ use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use allhands_common::id::JobId;
 use allhands_common::planted::planted;
 use allhands_originals::disk::disk;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::tree::{Kind, scan};
 
 use super::archive::OpenArchive;
@@ -74,7 +75,7 @@ pub fn newest_change(paths: &[PathBuf]) -> SystemTime {
 
 impl Collection {
     pub fn report(&self) -> MutexGuard<'_, Report> {
-        self.report.lock().unwrap_or_else(PoisonError::into_inner)
+        self.report.lock()
     }
 
     /// Counts the files that `plans` change.

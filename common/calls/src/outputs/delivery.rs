@@ -5,7 +5,6 @@ use std::fs::Metadata;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::planted::planted;
@@ -15,6 +14,7 @@ use allhands_originals::contents::{self, Digest};
 use allhands_originals::disk::{self, Open, disk};
 use allhands_originals::{Existing, Keeper, Moment, NewFile, Staged, Transaction, failure};
 use allhands_os::proc;
+use allhands_os::sync::Mutex;
 use allhands_store::attributes;
 use allhands_store::folder::{before_linking, before_replacing};
 
@@ -41,10 +41,6 @@ pub(super) struct Delivery {
     plans: Plans,
 }
 
-pub(super) fn lock(keeper: &Mutex<Keeper>) -> MutexGuard<'_, Keeper> {
-    keeper.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn digest_of(change: Change) -> Option<Digest> {
     change.contents().map(|contents| Digest { bytes: contents.bytes, hash: contents.digest })
 }
@@ -59,10 +55,10 @@ impl Versions {
 
     /// The command that puts the user's file back at `path`, if there was one.
     pub(super) fn command_to_restore(&self, keeper: &Mutex<Keeper>, path: &Path) -> Option<String> {
-        let is_kept = self.kept.contains(&hash_path(path)) && lock(keeper).is_reachable();
+        let is_kept = self.kept.contains(&hash_path(path)) && keeper.lock().is_reachable();
         is_kept.then(|| {
             let quoted = path.display().to_string().replace('\'', r"'\''");
-            format!("allhands originals {} --restore '{quoted}'", lock(keeper).job())
+            format!("allhands originals {} --restore '{quoted}'", keeper.lock().job())
         })
     }
 
@@ -91,7 +87,7 @@ impl Delivery {
         archives: &mut [OpenArchive<'_>],
         plans: Plans,
     ) -> io::Result<Self> {
-        let mut keeper = lock(keeper);
+        let mut keeper = keeper.lock();
         let is_stopped = keeper.stop_flag();
         let check = || match is_stopped.load(Ordering::Relaxed) {
             true => Err(io::Error::other("the program is ending")),
@@ -151,7 +147,7 @@ pub(super) fn commit(
     versions: &mut Versions,
     arrivals: &mut [Arrival],
 ) -> Vec<io::Result<()>> {
-    let mut keeper = lock(keeper);
+    let mut keeper = keeper.lock();
     let deliveries = arrivals.iter_mut().filter_map(|arrival| arrival.delivery.as_mut());
     let staged = deliveries.map(|delivery| std::mem::take(&mut delivery.staged)).collect();
     let deliveries: Vec<_> =

@@ -2,9 +2,9 @@
 //! initializer, and brings others back for a task that writes to them. So it must then be replaced.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_common::sorted::SortedSet;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 /// The most directories that are watched. An executor remembers no more.
 pub const DIRECTORIES_MAX: usize = 1024;
@@ -14,7 +14,7 @@ pub const DIRECTORIES_MAX: usize = 1024;
 static WATCHED: Mutex<(SortedSet<PathBuf>, u64)> = Mutex::new((SortedSet::new(), 0));
 
 fn watched() -> MutexGuard<'static, (SortedSet<PathBuf>, u64)> {
-    WATCHED.lock().unwrap_or_else(PoisonError::into_inner)
+    WATCHED.lock()
 }
 
 pub(super) fn watch(directory: &Path) {

@@ -15,7 +15,7 @@ use super::archive::OpenArchive;
 use super::change::Change;
 use super::provenance::Provenance;
 use super::task_set::TaskSet;
-use super::{Arrival, FindArchive, OutputReceiver, bad_result, delivery, unpack_rows};
+use super::{Arrival, FindArchive, OutputReceiver, bad_result, unpack_rows};
 
 /// How long a task waits for others. Even a slow disk then spends most of its time on files.
 const WAIT_MAX: Duration = Duration::from_millis(250);
@@ -168,7 +168,7 @@ impl OutputReceiver {
     pub fn tidy(&mut self) -> Vec<String> {
         self.flush();
         let Some(keeper) = self.destination.keeper() else { return Vec::new() };
-        let mut keeper = delivery::lock(keeper);
+        let mut keeper = keeper.lock();
         keeper.tidy();
         keeper.take_notices()
     }

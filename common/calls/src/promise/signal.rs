@@ -1,9 +1,11 @@
 //! Lets a thread block until an outcome arrives, using a condition variable instead of an async
 //! runtime.
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Instant;
+
+use allhands_os::sync::{Condvar, Mutex};
 
 /// A flag that wakes one thread.
 #[derive(Debug, Default)]
@@ -31,25 +33,22 @@ impl Signal {
 
     /// Sets the flag and wakes the thread.
     pub fn notify(&self) {
-        *self.is_set.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_set.lock() = true;
         self.condvar.notify_one();
     }
 
     /// Waits for the flag and clears it. Returns `false` if `deadline` passes first.
     pub fn wait(&self, deadline: Option<Instant>) -> bool {
-        let mut is_set = self.is_set.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_set = self.is_set.lock();
         while !*is_set {
             is_set = match deadline {
-                None => self.condvar.wait(is_set).unwrap_or_else(PoisonError::into_inner),
+                None => self.condvar.wait(is_set),
                 Some(deadline) => {
                     let left = deadline.saturating_duration_since(Instant::now());
                     if left.is_zero() {
                         return false;
                     }
-                    self.condvar
-                        .wait_timeout(is_set, left)
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .0
+                    self.condvar.wait_timeout(is_set, left).0
                 }
             };
         }

@@ -1,7 +1,9 @@
 //! A write-once cell with waiters.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{OnceLock, Weak};
 use std::task::Waker;
+
+use allhands_os::sync::{Mutex, MutexGuard};
 
 /// A value that is set once. Waiters are notified in no particular order.
 #[derive(Debug)]
@@ -62,7 +64,7 @@ impl<T> Default for WaitCell<T> {
 
 impl<T> WaitCell<T> {
     fn lock_waiters(&self) -> MutexGuard<'_, Vec<Waiter>> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiters.lock()
     }
 
     /// The value, if it is set.
@@ -141,7 +143,7 @@ mod tests {
 
     impl Listener for Numbers {
         fn on_set(&self, number: u64) {
-            self.0.lock().unwrap().push(number);
+            self.0.lock().push(number);
         }
     }
 
@@ -160,7 +162,7 @@ mod tests {
         }
         assert_eq!(once.lock_waiters().len(), 1);
         once.set(());
-        assert_eq!(*kept.0.lock().unwrap(), [0]);
+        assert_eq!(*kept.0.lock(), [0]);
     }
 
     #[test]

@@ -6,8 +6,9 @@
 //! port and a fresh one.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use allhands_os::sync::{Mutex, MutexGuard};
 use quinn::{Endpoint, EndpointConfig, TokioRuntime};
 
 use super::udp_socket;
@@ -69,6 +70,6 @@ impl FreshPorts {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -5,9 +5,10 @@
 //! or newlines. The first run fixes the number of addresses. Later runs only replace addresses.
 
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allhands_os::sync::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -51,7 +52,7 @@ impl AddressCommand {
     }
 
     pub(super) fn addresses(&self) -> Vec<String> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.addresses.lock().clone()
     }
 
     /// The current address at `index`. Falls back to the previous one if the command fails or takes
@@ -73,16 +74,13 @@ impl AddressCommand {
     }
 
     fn refresh(&self) {
-        let mut last_run = self.last_run.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_run = self.last_run.lock();
         if last_run.elapsed() < REFRESH_AFTER {
             return;
         }
         match run_command(&self.command) {
             Ok(listed) => {
-                replace_stale_addresses(
-                    &mut self.addresses.lock().unwrap_or_else(PoisonError::into_inner),
-                    &listed,
-                );
+                replace_stale_addresses(&mut self.addresses.lock(), &listed);
             }
             Err(error) => {
                 let error = crate::chain::chain(&error);

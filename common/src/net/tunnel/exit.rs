@@ -5,9 +5,10 @@ use std::future::poll_fn;
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_os::sync::Mutex;
 use bytes::Bytes;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
@@ -63,7 +64,7 @@ impl Port {
 /// Records that a datagram is sent to `peer`. Returns whether the peer has been silent for so long
 /// that another port should be tried.
 fn record_send_and_check_timeout(silent_since: &PeerSilenceTimes, peer: SocketAddr) -> bool {
-    let mut silent_since = silent_since.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut silent_since = silent_since.lock();
     let now = Instant::now();
     let since = silent_since.entry(to_ipv6_mapped(peer)).or_insert(now);
     (now - *since > PEER_SILENCE_TIMEOUT).then(|| *since = now).is_some()
@@ -144,7 +145,7 @@ async fn forward_from_udp(
             return;
         }
         let [RecvMeta { addr: peer, len, stride, .. }] = metas;
-        silent_since.lock().unwrap_or_else(PoisonError::into_inner).remove(&to_ipv6_mapped(peer));
+        silent_since.lock().remove(&to_ipv6_mapped(peer));
         let bytes = Bytes::copy_from_slice(&buffer[..len]);
         outbox.send(Frame::Datagrams(Datagrams { peer, stride, bytes }));
     }

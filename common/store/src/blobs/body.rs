@@ -16,12 +16,13 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
 use allhands_os::disk::{Access, Disk, DiskFile, is_resource_shortage};
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 
 use super::checksums::{Checksums, HashedChunk};
 use super::entry;
@@ -294,7 +295,7 @@ impl BlobBody {
             self.checksums.record(index, it.checksum);
         }
         let offset = u64::from(first) * u64::from(CHUNK_BYTES);
-        let turn = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let turn = self.write_lock.lock();
         let written = match chunks {
             [one, two] => file.write_pair_at([one.bytes, two.bytes], offset),
             chunks => chunks.iter().try_for_each(|one| file.write_at(one.bytes, offset)),
@@ -551,11 +552,10 @@ impl BlobBody {
 
     /// Waits until a chunk is written or freed, or the file is renewed.
     fn wait_for_io<'a>(&self, state: MutexGuard<'a, BodyState>) -> MutexGuard<'a, BodyState> {
-        self.io_finished.wait(state).unwrap_or_else(PoisonError::into_inner)
+        self.io_finished.wait(state)
     }
 
-    /// Ignores poisoning: the state is consistent after each statement.
     fn lock(&self) -> MutexGuard<'_, BodyState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -9,14 +9,15 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
 
 use allhands_common::blob::BlobId;
 use allhands_common::id::ClusterId;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::disk::{Access, Disk};
 use allhands_os::lock;
+use allhands_os::sync::Mutex;
 
 use super::body::ChunkState;
 use super::entry::{self, Entry};

@@ -10,12 +10,13 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, CHUNKS_MAX, ChunkId, Manifest};
 use allhands_os::disk::{DiskFile, is_full};
+use allhands_os::sync::{Mutex, MutexGuard};
 
 use super::body::ChunkState;
 use super::checksums::{Checksum, HashedChunk};
@@ -59,16 +60,16 @@ impl Store {
                 let written = incoming.file.write_pair_at([&pair[0], &pair[1]], offset);
                 written.map_err(|source| {
                     // The other threads need not go on to the end.
-                    cursor.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
+                    cursor.lock().ended = true;
                     incoming.io_error(source)
                 })?;
                 let chunks = (first..).zip(&pair).filter(|(_, chunk)| !chunk.is_empty());
                 let ids: Vec<_> = chunks.map(|(at, chunk)| (at, ChunkId::of(chunk))).collect();
-                hashed.lock().unwrap_or_else(PoisonError::into_inner).extend(ids);
+                hashed.lock().extend(ids);
             }
             Ok(())
         })?;
-        let mut hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut hashed = hashed.into_inner();
         hashed.sort_unstable_by_key(|(index, _)| *index);
         incoming.finish(hashed.into_iter().map(|(_, id)| id).collect())
     }
@@ -183,11 +184,11 @@ pub(super) fn hash_chunks<T: Clone + Send>(
         while let Some((index, chunk)) = next_chunk(bytes, &next) {
             let made = before_hash(chunk);
             let hashes = (ChunkId::of(chunk), made);
-            hashed.lock().unwrap_or_else(PoisonError::into_inner)[index as usize] = hashes;
+            hashed.lock()[index as usize] = hashes;
         }
         Ok(())
     })?;
-    let hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let hashed = hashed.into_inner();
     let (ids, made) = hashed.into_iter().unzip();
     let manifest = Manifest::new(bytes.len() as u64, ids).map_err(|_| PutError::TooLarge)?;
     Ok((manifest, made))
@@ -236,7 +237,7 @@ fn read_next_pair(
     incoming: &IncomingFile<'_>,
     [one, two]: &mut [Buffer; 2],
 ) -> Result<Option<u32>, PutError> {
-    let mut cursor = cursor.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cursor = cursor.lock();
     if cursor.ended {
         return Ok(None);
     }
@@ -414,7 +415,7 @@ impl<'s> IncomingFile<'s> {
     }
 
     fn lock(&self) -> MutexGuard<'_, IncomingSpace> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+        self.space.lock()
     }
 }
 

@@ -4,12 +4,13 @@
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_os::disk::{DiskFile, is_full};
+use allhands_os::sync::MutexGuard;
 
 use super::body::{BlobBody, ChunkState, EvictedChunks};
 use super::error::{ReserveError, StoreFull};
@@ -177,7 +178,7 @@ impl Store {
         if body.unallocated_chunks(chunks.clone()).is_empty() {
             return Ok(());
         }
-        let _turn = body.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = body.allocation_lock.lock();
         // Another thread may have been faster.
         let unallocated = body.unallocated_chunks(chunks);
         if unallocated.is_empty() {

@@ -18,8 +18,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
@@ -27,9 +27,10 @@ use allhands_common::codec;
 use allhands_common::id::BlobId;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::hex;
+use allhands_os::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Contents, Roots, lock};
+use super::{Contents, Roots};
 use crate::tree::scan::{ScannedFile, wall_clock};
 use crate::tree::{digest, encoded};
 
@@ -127,7 +128,7 @@ impl RunLog {
     ) -> io::Result<Self> {
         let run = hex::encode(&digest(&(name, &roots.inputs)));
         let number = format!("{}-{}", wall_clock().as_nanos(), std::process::id());
-        let mut used = lock(&USED_ORIGINS);
+        let mut used = USED_ORIGINS.lock();
         let mut earlier_outputs = BTreeSet::new();
         let mut unused = list_origins(directory, &run).into_iter().filter(|it| !used.contains(it));
         let mut new_digest = contents.digest;
@@ -162,13 +163,13 @@ impl RunLog {
         }
         let heartbeat = Some(start_heartbeat(Arc::clone(&file), lease)?);
         used.push(origin.clone());
-        lock(&LOGS).push((Arc::clone(&file), false));
+        LOGS.lock().push((Arc::clone(&file), false));
         Ok(Self { digest, presumed_outputs, excuses, origin, file, heartbeat })
     }
 
     /// Lets this process resume the run.
     pub fn fail(&self) {
-        lock(&USED_ORIGINS).retain(|origin| *origin != self.origin);
+        USED_ORIGINS.lock().retain(|origin| *origin != self.origin);
     }
 }
 
@@ -179,7 +180,7 @@ impl Drop for RunLog {
             _ = thread.join();
         }
         // The tasks of a failed run take a moment to stop.
-        let has_failed = !lock(&USED_ORIGINS).contains(&self.origin);
+        let has_failed = !USED_ORIGINS.lock().contains(&self.origin);
         mark_going(&self.file, HEARTBEAT_INTERVAL * u32::from(has_failed));
     }
 }
@@ -206,19 +207,19 @@ fn append(mut log: &File, record: &Record) {
 
 /// Closes the logs of the runs that have ended. What later calls write is not theirs.
 pub fn note_call() {
-    lock(&LOGS).retain(|(log, _)| Arc::strong_count(log) > 1);
+    LOGS.lock().retain(|(log, _)| Arc::strong_count(log) > 1);
 }
 
 /// Notes that a worker does not see the folder itself.
 pub fn note_remote_worker() {
-    for (log, is_remote) in lock(&LOGS).iter_mut().filter(|(_, is_remote)| !is_remote) {
+    for (log, is_remote) in LOGS.lock().iter_mut().filter(|(_, is_remote)| !is_remote) {
         append(log, &Record::Remote);
         *is_remote = true;
     }
 }
 
 pub(super) fn note_output(path: &Path, digest: Option<[u8; 16]>) {
-    for (log, _) in lock(&LOGS).iter() {
+    for (log, _) in LOGS.lock().iter() {
         append(log, &Record::Output(path_key(path), digest));
     }
 }

@@ -17,7 +17,7 @@ use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::Attributes;
 
 use super::watch::Watch;
-use super::{Entry, FileEntry, History, INPUT_ROOTS, lock};
+use super::{Entry, FileEntry, History, INPUT_ROOTS};
 use crate::attributes;
 use crate::program::manifest_of;
 use crate::tree::scan::{self, PackedFile, Scan, ScannedFile, TreeWalker, Visitor};
@@ -275,7 +275,7 @@ impl Tracker {
         let mut found = to_found(files_by_package, surveyor.entered);
         let parents = roots.keys().filter_map(|root| Some(root.parent()?.into()));
         let way = with_ancestors(directories.into_iter().chain(parents), links);
-        lock(&INPUT_ROOTS).extend(roots.keys().cloned());
+        INPUT_ROOTS.lock().extend(roots.keys().cloned());
         self.resolved_roots = roots;
         self.way_to_inputs.clear();
         for (path, entry) in way {

@@ -6,11 +6,12 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use allhands_os::disk::DiskFile;
 use allhands_os::file_system;
+use allhands_os::sync::Mutex;
 
 use rustix::process::{Resource, getrlimit};
 
@@ -75,14 +76,14 @@ fn write_in_parallel(file: &File, bytes: &[u8]) -> io::Result<()> {
     file.allocate(0..bytes.len() as u64)?;
     let pieces = Mutex::new(bytes.chunks(PIECE_BYTES).enumerate());
     let writing = Mutex::new(());
-    let next = || pieces.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let next = || pieces.lock().next();
     threads::run_in_parallel(bytes.len().div_ceil(PIECE_BYTES), || {
         while let Some((number, piece)) = next() {
             let offset = (number * PIECE_BYTES) as u64;
             // `pwrite` is faster, but the kernel lets only one thread at a time write to a file.
             // The other threads copy through memory maps.
             let turn = writing.try_lock();
-            if turn.is_ok() || !map::write_through_map(file.as_fd(), offset, piece) {
+            if turn.is_some() || !map::write_through_map(file.as_fd(), offset, piece) {
                 file.write_all_at(piece, offset)?;
             }
         }

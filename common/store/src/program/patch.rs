@@ -23,10 +23,11 @@ mod window;
 use std::ffi::c_void;
 use std::fs::File;
 use std::io;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 
 use allhands_common::blob::CHUNK_BYTES;
+use allhands_os::sync::Mutex;
 use bytes::Bytes;
 use zstd::zstd_safe::find_frame_compressed_size;
 
@@ -76,7 +77,7 @@ impl Patcher {
         let plain = read_chunk(program, chunk)?;
         let is_promising = self.misses.load(Ordering::Relaxed) < MISSES_MAX;
         let base = base.filter(|_| is_promising || chunk.is_multiple_of(RETRY_INTERVAL_CHUNKS));
-        let spare = || self.spare_memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let spare = || self.spare_memory.lock();
         let mut memory = spare().pop().unwrap_or_default();
         let read_windows = |base| self.windows.get_or_init(|| Windows::read(program, base).ok());
         let windows = base.and_then(|base| read_windows(base).as_ref());

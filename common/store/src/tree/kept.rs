@@ -8,10 +8,11 @@ use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::Mutex;
 use rustix::fs::{Mode, OFlags};
 use twox_hash::XxHash3_64;
 
@@ -79,10 +80,6 @@ impl Queue {
     }
 }
 
-fn lock(queue: &Mutex<Queue>) -> MutexGuard<'_, Queue> {
-    queue.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn key(file: &ScannedFile, hash: Option<u64>) -> Key {
     (file.file.path.clone(), file.inode, file.size_bytes(), [file.file.mtime, file.ctime], hash)
 }
@@ -95,7 +92,7 @@ pub(crate) fn keep_copy(file: &mut ScannedFile, scanned_at: Duration) {
         let is_fresh = !file.time_until_settled(scanned_at).is_zero();
         file.fresh_hash = is_fresh.then(|| XxHash3_64::oneshot(&bytes));
         let cost = file.size_bytes().max(COPY_COST_MIN);
-        lock(&COPIES).push(key(file, file.fresh_hash), Source::Copy(bytes.into()), cost);
+        COPIES.lock().push(key(file, file.fresh_hash), Source::Copy(bytes.into()), cost);
     }
 }
 
@@ -114,7 +111,7 @@ pub(crate) fn keep_replaced(path: &Path) {
         keep_copy(&mut file, Duration::ZERO);
     } else if let Ok(open) = File::open(path) {
         let cost = stat.len().max(OPEN_FILE_COST_MIN);
-        lock(&OPEN_FILES).push(key(&file, None), Source::File(open.into()), cost);
+        OPEN_FILES.lock().push(key(&file, None), Source::File(open.into()), cost);
     }
 }
 
@@ -149,13 +146,13 @@ fn copy_to_one_file(files: &[&ScannedFile]) -> io::Result<()> {
     let cost_min = COPY_COST_MIN.max(SNAPSHOT_COST_MIN / copied.len().max(1) as u64);
     for (file, start) in copied {
         let source = Source::Snapshot(Arc::clone(&copy), start);
-        lock(&SNAPSHOTS).push(key(file, file.fresh_hash), source, file.size_bytes().max(cost_min));
+        SNAPSHOTS.lock().push(key(file, file.fresh_hash), source, file.size_bytes().max(cost_min));
     }
     Ok(())
 }
 
 fn find(file: &ScannedFile) -> Option<Source> {
-    let get = |queue, hash| lock(queue).sources.get(&key(file, hash)).cloned();
+    let get = |queue: &Mutex<Queue>, hash| queue.lock().sources.get(&key(file, hash)).cloned();
     get(&COPIES, file.fresh_hash)
         .or_else(|| get(&SNAPSHOTS, file.fresh_hash))
         .or_else(|| get(&COPIES, None))

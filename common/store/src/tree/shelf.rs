@@ -20,11 +20,12 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::codec;
 use allhands_common::hash_map::HashMap;
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
@@ -249,7 +250,7 @@ impl Shelf {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -14,9 +14,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use allhands_common::id::BlobId;
+use allhands_os::sync::Mutex;
 use allhands_store::blobs::link_or_copy;
 use allhands_store::scratch::Directory;
 
@@ -47,7 +47,7 @@ impl BlobFiles {
 
     /// An unused path in this process's directory.
     pub(super) fn new_private_path(&self) -> io::Result<PathBuf> {
-        let mut directory = self.private_directory.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut directory = self.private_directory.lock();
         let directory = match &*directory {
             Some(directory) => directory,
             None => directory.insert(Directory::temporary_in(&self.root)?),

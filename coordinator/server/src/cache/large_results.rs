@@ -2,12 +2,13 @@
 //! block the service for too long. Until they are written, lookups find them in the worker's store.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use allhands_common::caching::{CacheKey, CachedFunction};
 use allhands_common::chain::chain;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::blobs::Blob;
 
 use super::refresh::PendingRefresh;
@@ -51,7 +52,7 @@ struct ImportJob {
 impl LargeResultWriter {
     /// Locks the pending results.
     pub(super) fn pending(&self) -> MutexGuard<'_, PendingByKey> {
-        lock(&self.pending)
+        self.pending.lock()
     }
 
     /// Queues a result for import. Returns `false` if too much is pending, or no thread can be
@@ -115,10 +116,6 @@ impl LargeResultWriter {
     }
 }
 
-fn lock(pending: &Mutex<PendingByKey>) -> MutexGuard<'_, PendingByKey> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Writes a result with its blobs. Returns whether that succeeded.
 fn write_result(
     table: &Table,
@@ -164,7 +161,7 @@ fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job
     let is_this_result = |of: &CacheKey, pending: &mut PendingResult| {
         *of == key && pending.encoded == result.encoded
     };
-    lock(pending).extract_if(is_this_result).for_each(drop);
+    pending.lock().extract_if(is_this_result).for_each(drop);
     drop(result);
     if let Err(error) = evict::evict_to_limits(table, config, &mut || {}) {
         tracing::warn!(target: LOG_TARGET, %error, "cannot shrink the result cache");

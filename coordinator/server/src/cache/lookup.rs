@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::chain::chain;
 use allhands_common::result_refs::ResultRefs;
+use allhands_os::sync::Mutex;
 use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
@@ -103,7 +104,7 @@ impl Lookup {
 
     /// Records a hit in memory, until `flush_hits` writes it to the table.
     fn record_hit(&self, key: CacheKey, head: ResultHeader, now_ms: u64) {
-        let mut used = self.unwritten_hits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.unwritten_hits.lock();
         let count = used.statistics_deltas.entry(head.function_id).or_default();
         count.hits += 1;
         count.saved_us += u64::from(head.task_us);
@@ -115,9 +116,7 @@ impl Lookup {
 
     /// Writes the recorded hits to the table, for statistics and eviction.
     pub fn flush_hits(&self) {
-        let used = std::mem::take(
-            &mut *self.unwritten_hits.lock().unwrap_or_else(PoisonError::into_inner),
-        );
+        let used = std::mem::take(&mut *self.unwritten_hits.lock());
         if let Some(Ok(table)) = self.table.get()
             && !used.is_empty()
             && let Err(error) = table.write(&used, &BTreeMap::new())

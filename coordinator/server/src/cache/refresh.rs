@@ -2,9 +2,10 @@
 //! directly, and must not get the older result meanwhile.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::caching::CacheKey;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 /// Keys of unwritten results, with the number of pending writes for each.
 #[derive(Debug, Default)]
@@ -12,7 +13,7 @@ pub(super) struct UnwrittenKeys(Mutex<HashMap<CacheKey, u32>>);
 
 impl UnwrittenKeys {
     fn keys(&self) -> MutexGuard<'_, HashMap<CacheKey, u32>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Whether the table may have an outdated result for `key`. Call this before reading the table.

@@ -12,7 +12,7 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 #[cfg(test)]
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use allhands_common::blob::{BlobRef, Manifest};
@@ -20,6 +20,7 @@ use allhands_common::caching::{CacheKey, CacheLimits, CachedFunction, Caching};
 use allhands_common::codec;
 use allhands_common::id::BlobId;
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::Mutex;
 use allhands_store::blobs::{Blob, Store};
 use heed::types::Bytes;
 use heed::{Database, Env, MdbError, RoTxn, RwTxn, WithTls};
@@ -240,7 +241,7 @@ impl Table {
         std::fs::create_dir_all(directory).map_err(|error| failed(heed::Error::Io(error)))?;
         let place = directory.canonicalize().map_err(|error| failed(heed::Error::Io(error)))?;
         let place = Self::path(&place);
-        let mut open = OPEN_TABLES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = OPEN_TABLES.lock();
         open.retain(|_, table| table.strong_count() > 0);
         if let Some(existing) = open.get(&place).and_then(Weak::upgrade) {
             return Ok(existing);

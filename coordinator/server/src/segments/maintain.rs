@@ -226,7 +226,7 @@ impl Segments {
         written.map_err(|(_, source)| self.io_error("copying task data to compact a file", source))
     }
 
-    fn lock_for_write(&self) -> Result<std::sync::MutexGuard<'_, State>, MaintainError> {
+    fn lock_for_write(&self) -> Result<allhands_os::sync::MutexGuard<'_, State>, MaintainError> {
         self.lock().filter(|state| !state.is_poisoned).ok_or(MaintainError::Poisoned)
     }
 

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use allhands_os::sync::Mutex;
 use allhands_server::extent::{Extent, LogFile};
 use raft_log::RaftLog;
 use tokio::sync::watch;
@@ -66,7 +67,7 @@ impl Extents {
     /// Returns the hard link to the chunk file `number` at `from`, and creates it if necessary.
     /// Blocks on the disk.
     pub(crate) fn link_chunk(&self, number: u64, from: &Path) -> Option<Arc<LogFile>> {
-        let mut links = lock(&self.links);
+        let mut links = self.links.lock();
         if let Some(file) = links.get(&number) {
             return Some(Arc::clone(file));
         }
@@ -80,12 +81,13 @@ impl Extents {
     /// Links the open chunk if it is new, and then removes the unused links. Blocks on the disk.
     pub(super) fn link_open_chunk(&self, log: &RaftLog<RecordTypes>) {
         let chunk = log.stat().open_chunk.chunk_id;
-        if lock(&self.state).open_chunk.as_ref().is_some_and(|open| open.number == chunk.offset()) {
+        if self.state.lock().open_chunk.as_ref().is_some_and(|open| open.number == chunk.offset()) {
             return;
         }
         let open = self.link_chunk(chunk.offset(), log.config().wal.chunk_path(chunk).as_ref());
-        lock(&self.state).open_chunk = open;
-        lock(&self.links)
+        self.state.lock().open_chunk = open;
+        self.links
+            .lock()
             .retain(|_, file| Arc::strong_count(file) > 1 || fs::remove_file(&file.path).is_err());
     }
 
@@ -97,7 +99,7 @@ impl Extents {
         is_written: watch::Receiver<bool>,
     ) {
         let chunk = log.stat().open_chunk;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some(file) =
             state.open_chunk.clone().filter(|open| open.number == chunk.chunk_id.offset())
         {
@@ -114,7 +116,7 @@ impl Extents {
     pub(crate) async fn take_when_written(&self, applied: LogId) -> Option<Extent> {
         // Drop the records of earlier entries too. Those entries were truncated, or replaced by a
         // snapshot.
-        let last = lock(&self.state).unapplied.extract_if(..=applied.index, |_, _| true).last();
+        let last = self.state.lock().unapplied.extract_if(..=applied.index, |_, _| true).last();
         let (_, AppendedEntry { extent, appended_at, mut is_written, .. }) =
             last.filter(|(_, it)| it.id == applied)?;
         timeout_at(appended_at + WRITE_TIMEOUT, is_written.wait_for(|is| *is)).await.ok()?.ok()?;
@@ -124,9 +126,4 @@ impl Extents {
 
 fn warn_link_failed(path: &Path, error: &io::Error) {
     tracing::warn!(?path, %error, "cannot link a file of the Raft log; its task data is written a second time");
-}
-
-/// Ignores poisoning, because the data under these locks is always consistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,7 +5,7 @@
 //! time, so there is no message per call. A batch's id derives from its content. Segments are cut
 //! by call count alone, never by time, so that a retried task finds the batches of its earlier try.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,7 @@ use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_common::sorted::SortedMap;
+use allhands_os::sync::{Mutex, MutexGuard};
 use bytes::Bytes;
 
 use crate::tasks::{self, AwaitGuard, CallBatch};
@@ -104,7 +105,7 @@ impl ChildCalls {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Submits the calls in `arguments` as one batch. No lock is held meanwhile, because submitting

@@ -4,7 +4,7 @@
 //! other tasks of the process need not request that outcome again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use allhands_calls::arrays::mapping;
@@ -15,6 +15,7 @@ use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::{
     FetchedValue, OutcomeSource, Promise, ResultReference, Settled, parse_single_outcome,
 };
+use allhands_os::sync::Mutex;
 
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::TaskId;
@@ -113,7 +114,7 @@ pub fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     let call = || {
         let due = Arc::clone(&due);
         Box::new(move || {
-            let run = due.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let run = due.lock().take();
             if let Some(run) = run {
                 run();
             }

@@ -4,8 +4,8 @@
 //! waits for the answer. `tracing` then caches that in the callsite. `log` has no callsites, so its
 //! questions are about a target and a level.
 
+use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use allhands_calls::event::Callsite;
@@ -15,6 +15,7 @@ use allhands_common::id::ExecutorId;
 use allhands_common::net::random;
 use allhands_common::wire::log_filter::{FilterAnswer, FilterQuestion};
 use allhands_common::wire::note::Level;
+use allhands_os::sync::{Mutex, MutexGuard};
 use tracing::Metadata;
 use tracing::subscriber::Interest;
 use tracing_core::callsite::{self, Identifier};
@@ -61,7 +62,7 @@ impl State {
 }
 
 fn state() -> MutexGuard<'static, State> {
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+    STATE.lock()
 }
 
 /// What is known of a callsite. This does not ask, because a task may have its own subscriber.

@@ -6,11 +6,11 @@ use std::error::Error;
 use std::fmt::{self, Write};
 use std::iter;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::event::{Callsite, Entry, Event, VALUE_BYTES_MAX, Value, shortened};
 use allhands_common::hash_map::HashMap;
 use allhands_common::wire::note::Level;
+use allhands_os::sync::{Mutex, MutexGuard};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
@@ -45,7 +45,7 @@ impl ForwardingSubscriber {
     }
 
     fn spans(&self) -> MutexGuard<'_, HashMap<Id, OpenSpan>> {
-        self.spans.lock().unwrap_or_else(PoisonError::into_inner)
+        self.spans.lock()
     }
 }
 

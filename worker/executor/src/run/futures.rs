@@ -11,7 +11,7 @@
 //! The process's background runtime drives timers and sockets.
 
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
@@ -20,6 +20,7 @@ use allhands_calls::arrays::task::MovableTaskArrays;
 use allhands_calls::promise::referenced::{self, ReferencedExecution};
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
+use allhands_os::sync::{Mutex, MutexGuard};
 
 use super::call::{self, AsyncCall, Completion};
 use super::lanes::ActiveLoad;
@@ -274,7 +275,7 @@ impl FutureTask {
 
 impl FutureWaker {
     fn state(&self) -> MutexGuard<'_, FutureState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Marks the future as owned by this thread.

@@ -13,12 +13,13 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 use allhands_os::cell::EXTRA_LANES;
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 
 use super::futures::FutureTask;
 use super::load::{Load, LoadExit};
@@ -99,7 +100,7 @@ impl ActiveLoad {
     }
 
     fn occupancy(&self) -> MutexGuard<'_, Occupancy> {
-        self.occupancy.lock().unwrap_or_else(PoisonError::into_inner)
+        self.occupancy.lock()
     }
 
     /// Adds a lane to the load. Returns `false` if the load is exhausted.
@@ -182,7 +183,7 @@ impl Lanes {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Counts one more thread as looking for work.
@@ -239,7 +240,7 @@ impl Lanes {
                 state.unblocked_threads -= 1;
                 return None;
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.changed.wait(state);
         }
     }
 
@@ -369,12 +370,12 @@ impl Lanes {
     /// Waits until a lane may be available to a resuming task. Only one waiter uses a timeout.
     fn wait_to_resume<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         if state.has_timed_waiter || state.free_lanes.is_empty() {
-            return self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            return self.changed.wait(state);
         }
         state.has_timed_waiter = true;
         let left = EXTRA_LANE_DELAY.saturating_sub(state.last_handover.elapsed());
         let waited = self.changed.wait_timeout(state, left);
-        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let mut state = waited.0;
         state.has_timed_waiter = false;
         state
     }

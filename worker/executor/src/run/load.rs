@@ -3,7 +3,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use allhands_calls::context;
@@ -22,6 +22,7 @@ use allhands_common::segment::{
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{self, FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
+use allhands_os::sync::Mutex;
 use allhands_store::spool;
 use allhands_variables::{
     ALLHANDS_EXECUTOR_CACHE, ALLHANDS_FIRST_RUN, ALLHANDS_INITIALIZER, ALLHANDS_OUTPUT_PATHS,
@@ -606,7 +607,7 @@ impl Load {
             && let Some(key) = self.cache_key(task.position)
         {
             // If spooling fails, the result is still reported to the worker.
-            _ = spool.lock().unwrap_or_else(PoisonError::into_inner).append(&key, codec, value);
+            _ = spool.lock().append(&key, codec, value);
         }
     }
 

@@ -7,14 +7,15 @@
 //! the lines or at the same interval, and none after the task has ended.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{Allowance, Level, Line, NOTES_MAX, TaskMessage};
+use allhands_os::sync::{Mutex, MutexGuard};
 use rustix::process::{Pid, getpid};
 
 use super::threads::Executor;
@@ -171,11 +172,11 @@ impl Notes {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn lock_sending(&self) -> MutexGuard<'_, ()> {
-        self.send_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.send_lock.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Limits how many calls an executor describes for the history: all slow calls, and a sample of the
 //! quick ones.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use allhands_os::sync::Mutex;
 
 /// The interval between tokens. It is about a thousand times the cost of formatting and sending one
 /// description.
@@ -18,7 +19,7 @@ pub(super) struct RateLimit(Mutex<Option<Instant>>);
 impl RateLimit {
     /// Takes a token. Returns `false` if there is none.
     pub(super) fn take(&self, now: Instant) -> bool {
-        let mut full = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut full = self.0.lock();
         let next = full.map_or(now, |full| full.max(now)) + TOKEN_INTERVAL;
         let may = next <= now + TOKEN_INTERVAL * BURST;
         if may {

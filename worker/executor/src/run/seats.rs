@@ -12,8 +12,8 @@
 //! a time.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_common::execution::Awaited;
@@ -23,6 +23,7 @@ use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_os::blocked::BlockedOn;
 use allhands_os::cell::{LOAD_SLOTS, Running, monotonic_us};
 use allhands_os::own_threads;
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 use rustix::process::Pid;
 use rustix::thread::gettid;
 
@@ -126,7 +127,7 @@ impl SeatList {
 
 impl Seats {
     fn list(&self) -> MutexGuard<'_, SeatList> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+        self.list.lock()
     }
 
     fn wait_for_removal<'a>(
@@ -136,7 +137,7 @@ impl Seats {
     ) -> MutexGuard<'a, SeatList> {
         let left = until.saturating_duration_since(Instant::now());
         list.waiting_threads += 1;
-        list = self.removed.wait_timeout(list, left).unwrap_or_else(PoisonError::into_inner).0;
+        list = self.removed.wait_timeout(list, left).0;
         list.waiting_threads -= 1;
         list
     }
@@ -263,7 +264,7 @@ impl Seat {
         executor: &'a Arc<Executor>,
         place: u32,
     ) -> TaskGuard<'a> {
-        self.guard(executor, place, self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        self.guard(executor, place, self.state.lock())
     }
 
     /// Locks the state of the task at `place`, which cannot end meanwhile.
@@ -284,7 +285,7 @@ impl Seat {
         executor: &'a Arc<Executor>,
         place: u32,
     ) -> Option<TaskGuard<'a>> {
-        self.guard(executor, place, self.state.try_lock().ok()?).if_running()
+        self.guard(executor, place, self.state.try_lock()?).if_running()
     }
 
     fn guard<'a>(

@@ -1,7 +1,7 @@
 //! Resolves stand-ins: arguments that are stored in blobs, or built from the outcomes of other
 //! tasks. Those outcomes are sent with the load.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::codec;
@@ -10,6 +10,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, STORED, Segment, SegmentBuilder};
+use allhands_os::sync::Mutex;
 use bytes::Bytes;
 
 use crate::collect::Outcome;
@@ -61,7 +62,7 @@ impl InputOutcomes {
         // A result that has handles or is stored elsewhere goes through the leader, like any other.
         let segment = Some(segment).filter(|_| tag == DONE && array_refs.is_empty());
         let segment = segment.and_then(|mut segment| Segment::parse(segment.finish()).ok());
-        let mut last = self.previous_in_chain.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.previous_in_chain.lock();
         *last = segment.map(|segment| (task, segment));
         last.is_some()
     }
@@ -84,7 +85,7 @@ impl InputOutcomes {
         if let Some(segment) = self.sent_with_load.get(&Awaited { task, follow: true }) {
             return Some(segment.clone());
         }
-        let last = self.previous_in_chain.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.previous_in_chain.lock();
         last.as_ref().filter(|(of, _)| *of == task).map(|(_, segment)| segment.clone())
     }
 

@@ -10,8 +10,8 @@
 //! first. The last lane to leave a load finishes it.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle, ThreadId};
 
 use allhands_common::execution::Awaited;
@@ -20,6 +20,7 @@ use allhands_common::wire::executor::LOG_FILTER_VERSION;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef, ToExecutor};
 use allhands_common::wire::log_filter::FilterQuestion;
 use allhands_os::cell::Cell;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_os::{futexes, own_threads};
 use rustix::process::Pid;
 
@@ -183,7 +184,7 @@ impl Executor {
     }
 
     fn input(&self) -> MutexGuard<'_, WorkerInput> {
-        self.input.lock().unwrap_or_else(PoisonError::into_inner)
+        self.input.lock()
     }
 
     /// Reads loads and runs them, both on this thread.

@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use allhands_common::execution::{Awaited, OutcomeReply};
@@ -11,6 +10,7 @@ use allhands_common::hash_map::{Entry, HashMap, HashSet};
 use allhands_common::limit::UNCOMMITTED_SUBMIT_BYTES_MAX;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::executor::StartedTaskRef;
+use allhands_os::sync::{Condvar, Mutex, MutexGuard};
 
 use crate::workspace;
 
@@ -92,7 +92,7 @@ impl State {
 /// The delivery of outcomes.
 impl Waiters {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Registers a callback for an outcome.
@@ -286,7 +286,7 @@ impl Waiters {
     pub(super) fn wait_for_room(&self, bytes: usize) {
         let mut state = self.state();
         while !state.try_reserve(bytes) {
-            state = self.committed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.committed.wait(state);
         }
     }
 }

@@ -13,7 +13,7 @@ use allhands_store::folder::ORIGINALS_DIRECTORY;
 use allhands_store::tree::under_root;
 
 use super::ledger::Circumstances;
-use super::{Layout, current, lock};
+use super::{Layout, current};
 use crate::full_disk::{self, DiskWatch};
 
 /// A file or directory that differs from what the program has found.
@@ -38,8 +38,8 @@ pub fn changed_paths() -> io::Result<Vec<ChangedPath>> {
     let layout = &workspace.layout;
     let Some(root) = &layout.root else { return Ok(Vec::new()) };
     let outputs = workspace.outputs.as_ref();
-    let outputs = outputs.map(|it| lock(it).changed_so_far(layout, &workspace.updates));
-    let strays = lock(&workspace.stray_scanner).all_strays(layout, root);
+    let outputs = outputs.map(|it| it.lock().changed_so_far(layout, &workspace.updates));
+    let strays = workspace.stray_scanner.lock().all_strays(layout, root);
     let strays = strays.into_iter().map(|path| (path, Circumstances::default()));
     let all = outputs.transpose()?.into_iter().flat_map(|(changed, _)| changed).chain(strays);
     let all = all.filter(|(path, _)| !path.iter().any(|name| name == ORIGINALS_DIRECTORY));
@@ -82,6 +82,6 @@ pub fn is_disk_full() -> bool {
 /// Lets the running task end without outputs. This process must run no further task.
 pub fn send_no_outputs() {
     if let Some(outputs) = current().and_then(|workspace| workspace.outputs.as_ref()) {
-        lock(outputs).inheritance = None;
+        outputs.lock().inheritance = None;
     }
 }

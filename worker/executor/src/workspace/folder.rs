@@ -8,12 +8,13 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::folder::{Attributes, FullReply, Item, Request};
+use allhands_os::sync::Mutex;
 use allhands_store::folder::split_tree_id;
 use allhands_store::scratch;
 use allhands_store::tree::{stamp, under_root};
@@ -22,8 +23,6 @@ use allhands_variables::{
 };
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::geteuid;
-
-use super::lock;
 
 /// Held by each load that has begun, so that no file vanishes under its tasks.
 pub(crate) type VersionGuard = Arc<()>;
@@ -98,7 +97,7 @@ impl FolderLink {
         is_alone: bool,
         mut apply: impl FnMut(&Path, &FolderEntry) -> io::Result<()>,
     ) -> io::Result<VersionGuard> {
-        let mut shown = lock(&self.shown);
+        let mut shown = self.shown.lock();
         let may_go_back = is_alone || Arc::strong_count(&shown.guard) == 1;
         if version > shown.version || version < shown.version && may_go_back {
             let updates = self.ask(&Request::Show { version })?;
@@ -125,7 +124,7 @@ impl FolderLink {
         &self,
         is_wanted: impl Fn(&Path) -> bool,
     ) -> io::Result<SortedMap<PathBuf, FolderEntry>> {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         changes.extend(self.ask(&Request::TakeChanges)?);
         Ok(changes.extract_if(.., |path, _| is_wanted(path)).collect())
     }
@@ -145,7 +144,7 @@ impl FolderLink {
         let mut bytes = Vec::new();
         codec::encode(request, &mut bytes).map_err(io::Error::other)?;
         let mut length = (bytes.len() as u32).to_le_bytes();
-        let mut socket = lock(&self.socket);
+        let mut socket = self.socket.lock();
         socket.write_all(&[&length[..], &bytes].concat())?;
         socket.read_exact(&mut length)?;
         bytes.resize(u32::from_le_bytes(length) as usize, 0);

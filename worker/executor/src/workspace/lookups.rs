@@ -11,13 +11,13 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code_file};
 use allhands_common::id::BatchId;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
+use allhands_os::sync::Mutex;
 use allhands_os::view::MOUNT_POINT_MODE;
 use allhands_os::{file_system, loaded, variables};
 use allhands_store::tree::{is_system_path, stamp, under_root};
@@ -27,7 +27,7 @@ use allhands_variables::{
 use rustix::fs::Access;
 
 use super::budget::LookupBudget;
-use super::{CACHE_DIRECTORIES, Layout, lock};
+use super::{CACHE_DIRECTORIES, Layout};
 
 pub(super) const COMMAND_STARTED: &str = "a task has started a command";
 
@@ -323,7 +323,7 @@ impl LookupRecorder {
     /// Returns the lookups since the last call. `is_new` tells whether a path is an output file
     /// that the running task has created.
     pub(super) fn take(&self, layout: &Layout, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
-        let mut reported = lock(&self.reported);
+        let mut reported = self.reported.lock();
         let mut all = Vec::new();
         let lookup = |kind, path: &Path| Lookup {
             kind,
@@ -371,7 +371,7 @@ impl LookupRecorder {
                 .then(|| probed(&layout.program_directory))
                 .flatten(),
         );
-        let mut budget = lock(&self.budget);
+        let mut budget = self.budget.lock();
         budget.enter_period(self.journal.dedup_period());
         all.into_iter().filter_map(|lookup| budget.admit(layout, lookup, probed)).collect()
     }

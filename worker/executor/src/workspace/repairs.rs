@@ -6,16 +6,16 @@ use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use allhands_calls::outputs::directories::DIRECTORIES_MAX;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::folder::Item;
+use allhands_os::sync::Mutex;
 use allhands_os::writers;
 use allhands_store::attributes;
 
 use super::baseline::{Baseline, Changes};
-use super::{Layout, Warning, folder, lock};
+use super::{Layout, Warning, folder};
 
 #[derive(Debug)]
 pub(super) struct Repairs {
@@ -43,7 +43,7 @@ impl Repairs {
     }
 
     pub(super) fn remember_directories(&self, baseline: &Baseline, changes: &Changes) {
-        let mut known = lock(&self.earlier_directories);
+        let mut known = self.earlier_directories.lock();
         known.retain(|path, _| !changes.removed.contains_key(path));
         for (path, stat) in changes.written.iter().filter(|(_, stat)| stat.is_dir()) {
             if known.len() < DIRECTORIES_MAX && baseline.mode_at_start(path, stat).is_none() {
@@ -55,7 +55,7 @@ impl Repairs {
 
     /// Follows a change of the shown version at `path`.
     pub(super) fn on_shown(&self, path: &Path, item: &Item) {
-        if let Some(directory) = lock(&self.earlier_directories).get_mut(path) {
+        if let Some(directory) = self.earlier_directories.lock().get_mut(path) {
             directory.is_in_folder = *item != Item::Nothing;
         }
     }
@@ -67,7 +67,7 @@ impl Repairs {
         place: &Path,
     ) -> Option<io::Result<()>> {
         let EarlierDirectory { mode, is_in_folder } =
-            *self.earlier_directories.try_lock().ok()?.get(directory)?;
+            *self.earlier_directories.try_lock()?.get(directory)?;
         if is_in_folder || place.exists() {
             return None;
         }
@@ -83,7 +83,7 @@ impl Repairs {
             false => Err(ErrorKind::CrossesDevices.into()),
         };
         if moved.as_ref().is_err_and(|error| error.kind() == ErrorKind::CrossesDevices) {
-            *self.refused_rename.try_lock().ok()? = Some(shown.into());
+            *self.refused_rename.try_lock()? = Some(shown.into());
         }
         _ = folder::remove(if moved.is_ok() { from } else { &copy });
         Some(moved)
@@ -91,7 +91,7 @@ impl Repairs {
 
     /// Ends a task. One that has a value has got around the error, as `shutil.move` does.
     pub(super) fn end_task(&self, layout: &Layout, has_value: bool) -> Option<Warning> {
-        let path = lock(&self.refused_rename).take().filter(|_| !has_value)?;
+        let path = self.refused_rename.lock().take().filter(|_| !has_value)?;
         let text = format!(
             "a task could not rename a file to {}, because that is on another file system of its \
              worker: create the file beside its target, or in TMPDIR and close it first",

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::fs::Metadata;
 use std::io;
 use std::path::{self, Component, Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::error::Error;
@@ -20,6 +20,7 @@ use allhands_common::options::BatchOptions;
 use allhands_common::policy::BatchSpec;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_originals::finish_interrupted_in;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_os::{hex, proc};
 use allhands_store::folder::inventory::Inventory;
 use allhands_store::folder::runs::{self, RunLog};
@@ -80,11 +81,11 @@ impl Folder {
     }
 
     pub(super) fn tracker(&self) -> MutexGuard<'_, Tracker> {
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tracker.lock()
     }
 
     fn scan_times(&self) -> MutexGuard<'_, SortedMap<u32, Instant>> {
-        self.scan_times.lock().unwrap_or_else(PoisonError::into_inner)
+        self.scan_times.lock()
     }
 
     pub(super) fn get(id: FolderId) -> Option<Arc<Self>> {
@@ -134,12 +135,12 @@ impl Folder {
 }
 
 fn folders() -> MutexGuard<'static, VecDeque<Arc<Folder>>> {
-    FOLDERS.lock().unwrap_or_else(PoisonError::into_inner)
+    FOLDERS.lock()
 }
 
 /// The paths of [`NamedPaths::allow_stored_outputs`].
 pub(crate) fn stored_outputs() -> MutexGuard<'static, SortedSet<PathBuf>> {
-    STORED_OUTPUTS.lock().unwrap_or_else(PoisonError::into_inner)
+    STORED_OUTPUTS.lock()
 }
 
 fn to_error(error: io::Error) -> Error {

@@ -4,12 +4,13 @@
 use std::cell::LazyCell;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 use allhands_common::options::BatchOptions;
 use allhands_common::sorted::SortedSet;
 use allhands_os::proc;
+use allhands_os::sync::Mutex;
 use allhands_store::folder::{Check, Entry, has_output_arrived};
 
 use super::folders::{Folder, scan_time, version_of};
@@ -29,7 +30,7 @@ pub(super) struct LateFileWarning {
 impl LateFileWarning {
     /// A worker has asked for the folder.
     pub(super) fn on_request(&self) {
-        *lock(&self.is_copied) = true;
+        *self.is_copied.lock() = true;
         self.give_if_due();
     }
 
@@ -39,7 +40,7 @@ impl LateFileWarning {
     }
 
     fn give_if_due(&self) {
-        if *lock(&self.is_copied)
+        if *self.is_copied.lock()
             && let Some(path) = self.path.get()
         {
             self.given.get_or_init(|| {
@@ -84,7 +85,7 @@ impl LateFiles {
         let (folder, version) = version_of(options)?;
         let scanned_at = scan_time(options)?;
         let run = Arc::new(Self { folder, writers, version, scanned_at, paths: OnceLock::new() });
-        let mut all = lock(&RUNS);
+        let mut all = RUNS.lock();
         all.retain(|run| run.strong_count() > 0);
         all.push(Arc::downgrade(&run));
         Some(run)
@@ -128,12 +129,8 @@ impl LateFiles {
 
 /// Warns if a task has missed a file in its folder because that has been written too late.
 pub(crate) fn on_missing_file(path: &Path) {
-    let runs: Vec<_> = lock(&RUNS).iter().filter_map(Weak::upgrade).collect();
+    let runs: Vec<_> = RUNS.lock().iter().filter_map(Weak::upgrade).collect();
     if let Some(run) = runs.iter().find(|run| run.has(path)) {
         run.folder.late_file_warning.on_late_file(path);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,13 +3,14 @@
 //! repeats its request while it fetches, which brings such a blob back.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_calls::error::chain;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::tree::FromProgram;
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::folder::{FolderId, Part, VersionReader, keep_snapshot, pack, split_tree_id};
 use allhands_store::in_place::FileInPlace;
 use allhands_store::tree::scan::ScannedFile;
@@ -88,7 +89,7 @@ impl State {
 
 impl Parts {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Answers a request without blocking. Returns `None` while the part is being made.

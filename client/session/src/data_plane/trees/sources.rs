@@ -2,12 +2,13 @@
 //! may request a tree through any session of this process.
 
 use std::io;
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use allhands_calls::error::Error;
 use allhands_common::id::TreeId;
 use allhands_common::net::random;
 use allhands_os::glibc;
+use allhands_os::sync::Mutex;
 use allhands_store::folder::split_tree_id;
 use allhands_store::tree::scan::{Scan, scan, scan_libraries};
 use allhands_store::tree::{Kind, Selection, digest, stamp};
@@ -116,7 +117,7 @@ pub(super) fn register_glibc() -> Option<String> {
 }
 
 fn register(id: TreeId, origin: Origin) {
-    let mut all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = SOURCES.lock();
     if all.len() == REGISTERED_TREES_MAX
         && let Some(oldest) = all.iter().position(|source| source.is_environment())
     {
@@ -131,6 +132,6 @@ pub(super) fn get(tree: TreeId) -> Option<Arc<TreeSource>> {
         let origin = Origin::Folder(folder, version);
         return Some(Arc::new(TreeSource { id: tree, origin, scan: OnceLock::new() }));
     }
-    let all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
+    let all = SOURCES.lock();
     all.iter().find(|source| source.id == tree).cloned()
 }

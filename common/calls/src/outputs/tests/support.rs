@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use allhands_common::codec;
@@ -11,6 +11,7 @@ use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::outputs::{OutputFileInfo, Outputs};
 use allhands_common::wire::folder::FileTime;
 use allhands_originals::{JobRecord, Keeper, Settings};
+use allhands_os::sync::Mutex;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use tempfile::TempDir;
 

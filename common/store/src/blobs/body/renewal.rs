@@ -6,9 +6,10 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use allhands_os::disk::{Access, DiskFile};
+use allhands_os::sync::MutexGuard;
 
 use super::super::blob::matching_ranges;
 use super::{BlobBody, BodyState, ChunkState};

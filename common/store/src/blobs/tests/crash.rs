@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
-use std::sync::Mutex;
 
 use allhands_common::id::JobId;
+use allhands_os::sync::Mutex;
 
 use super::spy::{Spy, SpyDisk, Step, Verdict};
 use super::support::*;
@@ -40,7 +40,7 @@ struct Recorder {
 
 impl Recorder {
     fn note(&self, record: Record) {
-        self.records.lock().unwrap().push(record);
+        self.records.lock().push(record);
     }
 }
 
@@ -302,7 +302,7 @@ fn workload(dir: &Path, contents: &Contents) -> Vec<Record> {
     store.put(&both[..]).unwrap();
     durable(0, None);
     drop(store);
-    std::mem::take(&mut recorder.records.lock().unwrap())
+    std::mem::take(&mut recorder.records.lock())
 }
 
 /// A durable content: the owner of its pin, and the corrupted chunks that need not survive.
@@ -379,7 +379,7 @@ fn check_twice(dir: &Path, contents: &Contents, promises: &Promises) -> Result<u
     let disk = Arc::new(SpyDisk::new(recorder.clone()));
     let mut platter = Platter::of(dir, &disk);
     Store::open_on(disk, dir, CLUSTER, AMPLE).map_err(|error| error.to_string())?;
-    let records = std::mem::take(&mut *recorder.records.lock().unwrap());
+    let records = std::mem::take(&mut *recorder.records.lock());
     for record in &records {
         let Record::Did(step) = record else { continue };
         platter.take(step);

@@ -4,10 +4,11 @@
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Barrier, Mutex};
 
 use allhands_common::id::JobId;
+use allhands_os::sync::Mutex;
 
 use super::spy::{Spy, SpyDisk, Step, Verdict};
 use super::support::*;
@@ -41,7 +42,7 @@ struct Plan {
 
 impl Spy for Saboteur {
     fn see(&self, step: Step) -> Verdict {
-        let mut plan = self.state.lock().unwrap();
+        let mut plan = self.state.lock();
         let now = plan.seen;
         plan.seen += 1;
         let fails = match plan.fail_at {
@@ -76,11 +77,11 @@ impl Saboteur {
     }
 
     fn relent(&self) {
-        self.state.lock().unwrap().fail_at = None;
+        self.state.lock().fail_at = None;
     }
 
     fn failed(&self) -> Option<Step> {
-        self.state.lock().unwrap().failed.clone()
+        self.state.lock().failed.clone()
     }
 }
 
@@ -375,7 +376,7 @@ fn blob_is_not_discarded_if_syncing_it_fails_with_too_many_open_files() {
             let (Step::Open { path, .. } | Step::SyncDirectory { path }) = step else {
                 return Verdict::Go;
             };
-            match *self.0.lock().unwrap() == Some(path) {
+            match *self.0.lock() == Some(path) {
                 // Error 24 is EMFILE, which has no stable `ErrorKind`.
                 true => Verdict::Fail(io::Error::from_raw_os_error(24)),
                 false => Verdict::Go,
@@ -391,12 +392,12 @@ fn blob_is_not_discarded_if_syncing_it_fails_with_too_many_open_files() {
     store.pin(&blob.id(), OWNER).unwrap();
     let layout = Layout::new(dir.path());
     for path in [layout.blob_paths(&blob.id()).data, layout.blobs, layout.pins] {
-        *short.0.lock().unwrap() = Some(path);
+        *short.0.lock() = Some(path);
         let refused = store.make_durable(&blob.id());
         assert!(matches!(refused, Err(SyncError::Transient { .. })), "{refused:?}");
         assert_eq!(store.list()[0].owners, [OWNER]);
     }
-    *short.0.lock().unwrap() = None;
+    *short.0.lock() = None;
     store.make_durable(&blob.id()).unwrap();
     whole(&blob, &content);
 }

@@ -6,9 +6,9 @@ use std::ffi::OsString;
 use std::fs::DirEntry;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::Mutex;
 use std::thread;
 
+use allhands_os::sync::Mutex;
 use proptest::prelude::*;
 
 use super::support::*;
@@ -69,14 +69,14 @@ fn write_to_a_full_store_asks_readers_to_unmap_blobs_and_waits_until_they_do() {
     let replica = Arc::clone(&kept);
     let user = Arc::downgrade(&used);
     store.set_unmap_callback(move || {
-        let kept = replica.lock().unwrap().take();
+        let kept = replica.lock().take();
         if let Some(kept) = kept {
             assert!(*kept == one, "a mapped blob should keep its content");
         }
     });
     thread::scope(|scope| {
         let put = scope.spawn(|| store.put_bytes(&two).unwrap());
-        while kept.lock().unwrap().is_some() {
+        while kept.lock().is_some() {
             thread::yield_now();
         }
         // A task still has the blob mapped, so the write must wait.
@@ -98,7 +98,7 @@ fn write_to_a_full_store_waits_for_blob_handles_that_will_soon_be_dropped() {
         matches!(store.put_bytes(&two), Err(PutError::Full(_))),
         "the write should not wait for a handle that may never be dropped"
     );
-    store.set_wait_callback(move || held.lock().unwrap().take().is_some());
+    store.set_wait_callback(move || held.lock().take().is_some());
     whole(&store.put_bytes(&two).unwrap(), &two);
 }
 
@@ -171,7 +171,7 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
     let replica = Arc::clone(&kept);
     store.set_unmap_callback(move || {
         for kept in replica.iter() {
-            drop(kept.lock().unwrap().take());
+            drop(kept.lock().take());
         }
     });
     thread::scope(|scope| {
@@ -198,7 +198,7 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
                         }
                     }
                     assert!(*map == *right, "evictions should not change a mapped range");
-                    *kept.lock().unwrap() = Some(map);
+                    *kept.lock() = Some(map);
                     assert!(store.usage().used_bytes <= quota && on_disk(dir) <= quota + 64 * 1024);
                 }
             });

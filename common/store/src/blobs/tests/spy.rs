@@ -7,10 +7,11 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use allhands_os::disk::{Access, Disk, DiskFile, RealDisk};
+use allhands_os::sync::Mutex;
 
 /// One disk operation. Files are identified by numbers, which they keep when they are renamed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +66,7 @@ impl SpyDisk {
     /// The number of the file that has this name.
     pub(super) fn number(&self, path: &Path) -> u64 {
         let next = || self.next.fetch_add(1, Ordering::Relaxed);
-        *self.numbers.lock().unwrap().entry(path.to_owned()).or_insert_with(next)
+        *self.numbers.lock().entry(path.to_owned()).or_insert_with(next)
     }
 
     fn ask(&self, step: Step) -> io::Result<()> {
@@ -89,7 +90,7 @@ impl Disk for SpyDisk {
         if path.exists() {
             return RealDisk.create(path);
         }
-        self.numbers.lock().unwrap().remove(path);
+        self.numbers.lock().remove(path);
         let file = self.number(path);
         self.ask(Step::Create { file, path: path.to_owned() })?;
         Ok(self.file(file, RealDisk.create(path)?))
@@ -104,7 +105,7 @@ impl Disk for SpyDisk {
     fn remove(&self, path: &Path) -> io::Result<()> {
         if path.exists() {
             self.ask(Step::Remove { path: path.to_owned() })?;
-            self.numbers.lock().unwrap().remove(path);
+            self.numbers.lock().remove(path);
         }
         RealDisk.remove(path)
     }
@@ -113,7 +114,7 @@ impl Disk for SpyDisk {
         let file = self.number(from);
         self.ask(Step::Rename { file, from: from.to_owned(), to: to.to_owned() })?;
         RealDisk.rename(from, to)?;
-        let mut numbers = self.numbers.lock().unwrap();
+        let mut numbers = self.numbers.lock();
         numbers.remove(from);
         numbers.insert(to.to_owned(), file);
         Ok(())

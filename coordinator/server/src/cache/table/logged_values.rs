@@ -8,10 +8,10 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_common::sorted::SortedSet;
 use allhands_os::disk::{Disk, DiskFile, RealDisk};
+use allhands_os::sync::{Mutex, MutexGuard};
 use heed::types::{Bytes, Unit};
 use heed::{Database, RwTxn};
 
@@ -77,7 +77,7 @@ impl LoggedValues {
     }
 
     fn lock_untrimmed(&self) -> MutexGuard<'_, SortedSet<u64>> {
-        self.untrimmed_files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.untrimmed_files.lock()
     }
 }
 

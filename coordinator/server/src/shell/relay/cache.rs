@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
+use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 use bytes::Bytes;
 
@@ -29,7 +30,7 @@ struct Contents {
 
 impl Cache {
     fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn chunk(&self, blob: BlobId, chunk: u32) -> Option<Bytes> {

@@ -2,12 +2,13 @@
 //! chunk on request.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::{ChunkRange, ChunkSet, Holder};
+use allhands_os::sync::Mutex;
 use allhands_transfer::node::{Fetch, Transfer};
 use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 use tokio::runtime::Handle;
@@ -30,7 +31,7 @@ type Source = (u64, Vec<(Holder, bool)>);
 
 impl Sources {
     pub(super) fn insert(&self, blob: BlobRef, holders: Vec<(Holder, bool)>) {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         if entries.len() >= SOURCES_MAX && !entries.contains_key(&blob.id) {
             entries.pop_first();
         }
@@ -38,7 +39,7 @@ impl Sources {
     }
 
     fn get(&self, blob: BlobId) -> Option<Source> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&blob).cloned()
+        self.0.lock().get(&blob).cloned()
     }
 }
 
@@ -64,13 +65,13 @@ impl PassThroughStore {
     }
 
     pub(super) fn add_file(&self, manifest: &Arc<Manifest>) {
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.files.lock();
         files.retain(|_, manifest| manifest.strong_count() > 0);
         files.insert(manifest.id(), Arc::downgrade(manifest));
     }
 
     fn file_manifest(&self, blob: BlobId) -> Option<Arc<Manifest>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner).get(&blob)?.upgrade()
+        self.files.lock().get(&blob)?.upgrade()
     }
 
     /// Fetches a byte range of a blob into the cache, and returns the manifest. Blocks.
