@@ -11,9 +11,6 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// The log target differs from the module's path so that users' existing log filters keep matching.
-const LOG_TARGET: &str = "allhands_cli::service";
-
 /// The polling interval, unless the watchdog needs a shorter one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
@@ -93,6 +90,6 @@ pub(crate) fn report_stopping() {
 
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::warn!(target: LOG_TARGET, "cannot notify systemd of the daemon's state: {error}");
+        tracing::warn!("cannot notify systemd of the daemon's state: {error}");
     }
 }

@@ -6,9 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-/// This module's log target in earlier releases, kept so that existing log filters still match.
-const LOG_TARGET: &str = "allhands_cli::slurm";
-
 /// The time limit for Slurm commands, passed to `timeout(1)`. Without a limit, they block for a
 /// minute if Slurm's controller is down.
 const TIMEOUT_SECONDS: &str = "20";
@@ -23,12 +20,12 @@ pub(crate) fn nodes(job: &str) -> anyhow::Result<Vec<(String, u32)>> {
     let nodes = run_command(&["scontrol", "show", "hostnames"])
         .context("cannot list the Slurm job's nodes")?;
     if std::env::var("SLURM_HET_SIZE").is_ok_and(|components| components != "1") {
-        tracing::warn!(target: LOG_TARGET,
+        tracing::warn!(
             "Slurm job {job} is heterogeneous, and only its first component gets workers; ask for all their nodes in that one"
         );
     }
     let allocations = job_details(job).and_then(|shown| node_allocations(&shown)).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG_TARGET,
+        tracing::warn!(
             "cannot read which GPUs Slurm job {job} has: {error}; if it has any, ask for them with --gpus-per-node"
         );
         BTreeMap::new()
@@ -52,7 +49,7 @@ pub(crate) fn time_left() -> Option<Duration> {
     let job = current_job()?;
     let left = squeue_field(&job, "%L").and_then(|left| left.context("`squeue` does not list it"));
     let left = left.inspect_err(|error| {
-        tracing::warn!(target: LOG_TARGET, "cannot read the time limit of Slurm job {job}: {error}; give --wall-time");
+        tracing::warn!("cannot read the time limit of Slurm job {job}: {error}; give --wall-time");
     });
     parse_duration(&left.ok()?)
 }
@@ -85,7 +82,7 @@ pub(crate) fn memory_limit_from_scontrol(cores: u32) -> Option<u64> {
         Ok(own.filter(|bytes| *bytes > 0).or_else(|| requested_memory_bytes(&shown, cores)))
     });
     read.unwrap_or_else(|error| {
-        tracing::warn!(target: LOG_TARGET,
+        tracing::warn!(
             "cannot read the memory limit of Slurm job {job}: {error}; give --resource memory=BYTES"
         );
         None

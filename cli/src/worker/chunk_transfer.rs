@@ -25,9 +25,6 @@ use tokio::time::sleep;
 use crate::args::WorkerArgs;
 use crate::directory::{self, PRIVATE_MODE};
 
-/// The log target differs from the module's path so that users' existing log filters keep matching.
-const LOG_TARGET: &str = "allhands_cli::worker::bulk";
-
 /// How often to retry finding a route to the coordinators.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -51,7 +48,7 @@ pub(super) fn open(
     };
     let store = Store::open(&dir, identity.subject().cluster, quota_bytes)
         .context("cannot use the worker's data store")?;
-    tracing::info!(target: LOG_TARGET, listen = %bound, announced = ?addresses, quota_bytes, "serving chunks");
+    tracing::info!(listen = %bound, announced = ?addresses, quota_bytes, "serving chunks");
     let scratch_dir = (!command.apart).then(|| scratch.to_owned());
     let programs_dir = Some(command.dir.join("programs"));
     Ok(TransferConfig { endpoint, addresses, store, programs_dir, scratch_dir })
@@ -78,7 +75,7 @@ pub(super) async fn local_ip_towards(
             }
         }
         if log_throttle.should_log(&cause, Instant::now()) {
-            tracing::warn!(target: LOG_TARGET, cause, "waiting for a route to the coordinators");
+            tracing::warn!(cause, "waiting for a route to the coordinators");
         }
         sleep(RETRY_INTERVAL).await;
     }

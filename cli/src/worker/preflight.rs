@@ -8,9 +8,6 @@ use anyhow::ensure;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::thread::{CapabilitySet, capabilities};
 
-/// The log target differs from the module's path so that users' existing log filters keep matching.
-const LOG_TARGET: &str = "allhands_cli::worker::fitness";
-
 /// Rejects a `--dir` whose `programs` directory is on a file system that is mounted `noexec`.
 pub(super) fn check_exec_allowed(programs: &Path) -> anyhow::Result<()> {
     // The directory may not exist yet, so check its nearest existing ancestor.
@@ -42,13 +39,13 @@ pub(super) fn check_user_ids(
             has.join(", ")
         );
         ensure!(unmapped == UnmappedIds::Some, "cannot use {flag}: {cause}");
-        tracing::warn!(target: LOG_TARGET, "with this {flag}, the tasks of some identities will fail: {cause}");
+        tracing::warn!("with this {flag}, the tasks of some identities will fail: {cause}");
         break;
     }
     let lacks_ptrace =
         |own: rustix::thread::CapabilitySets| !own.effective.contains(CapabilitySet::SYS_PTRACE);
     if is_other && capabilities(None).is_ok_and(lacks_ptrace) {
-        tracing::warn!(target: LOG_TARGET,
+        tracing::warn!(
             "the worker lacks CAP_SYS_PTRACE, so with {flag} the daemons of a cancelled task survive, and memory that forks \
              share counts for each; add it to CapabilityBoundingSet= of its unit, or use `docker run --cap-add SYS_PTRACE`"
         );

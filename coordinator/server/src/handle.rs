@@ -27,9 +27,6 @@ use crate::requester::Requester;
 use crate::shell::LinkEvent;
 use crate::shell::links::LinkId;
 
-/// Log filters use this name, so it does not follow the path of the module.
-const LOG_TARGET: &str = "allhands_server::entrance";
-
 /// The server's end of a connection to a client or a worker.
 #[derive(Debug)]
 pub enum Transport<Out, In> {
@@ -124,12 +121,12 @@ impl ServerHandle {
             LinkDown::Lost(error)
                 if !error.retry_can_help() && !matches!(error, LinkError::Lost { .. }) =>
             {
-                tracing::warn!(target: LOG_TARGET,
+                tracing::warn!(
                     cause = chain(&down),
                     "closing a stream: cannot decode the peer's message"
                 );
             }
-            _ => tracing::debug!(target: LOG_TARGET, cause = chain(&down), "a link ended"),
+            _ => tracing::debug!(cause = chain(&down), "a link ended"),
         }
         // This fails only if the loop has ended, and then nothing needs to be cleaned up.
         forward(Event::Down(down)).await;

@@ -14,9 +14,6 @@ use tokio::time::timeout;
 
 use super::{HostPortError, split_host_port};
 
-/// This differs from the module's path, because users' log filters depend on the released name.
-const LOG_TARGET: &str = "allhands_common::net::place::listing";
-
 /// Marks a cluster address as a command that prints the addresses.
 const EXEC_PREFIX: &str = "exec:";
 
@@ -84,7 +81,7 @@ impl AddressCommand {
             }
             Err(error) => {
                 let error = crate::chain::chain(&error);
-                tracing::warn!(target: LOG_TARGET,
+                tracing::warn!(
                     error,
                     "cannot refresh the coordinators' addresses; using the previous ones"
                 );

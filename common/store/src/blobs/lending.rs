@@ -18,9 +18,6 @@ use super::body::{BlobBody, ChunkState};
 use super::error::{ReadError, ReserveError};
 use super::{Blob, Store};
 
-/// Users' log filters rely on this target, so it stays fixed although the module's path differs.
-const LOG_TARGET: &str = "allhands_store::blobs::lent";
-
 impl Blob {
     /// Returns the blob as a read-only file, for another store of this machine; `None` if it is
     /// incomplete. No chunk is evicted while the file is open.
@@ -68,7 +65,7 @@ impl Store {
         let number = self.inner.next_incoming_number.fetch_add(1, Ordering::Relaxed);
         let linked = self.inner.layout.incoming_path(number);
         if let Err(error) = self.inner.disk.link(&proc::descriptor_path(file), &linked) {
-            tracing::debug!(target: LOG_TARGET, blob = %id, %error, "cannot hard-link a blob's existing file into this process's data directory");
+            tracing::debug!(blob = %id, %error, "cannot hard-link a blob's existing file into this process's data directory");
             return Ok(None);
         }
         let shared = self.install_link(manifest, body, &linked);
@@ -96,7 +93,7 @@ impl Store {
         let named = self.inner.disk.rename(linked, &body.paths.data);
         if let Err(error) = named.and_then(|()| self.write_entry(&body.paths, manifest, used, true))
         {
-            tracing::debug!(target: LOG_TARGET, blob = %body.id, %error, "cannot move a hard-linked blob file into place in this process's data directory");
+            tracing::debug!(blob = %body.id, %error, "cannot move a hard-linked blob file into place in this process's data directory");
             self.remove_files(&body.paths);
             return Ok(None);
         }

@@ -12,9 +12,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::CompletedFetch;
 use crate::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 
-/// Users' log filters rely on this target, so it stays fixed although the module's path differs.
-const LOG_TARGET: &str = "allhands_transfer::node::jobs";
-
 pub(super) type Store = Arc<dyn ChunkStore>;
 
 /// A blob in the store, with room for the wanted bytes, and the chunks that are already present.
@@ -135,7 +132,7 @@ pub(super) async fn store_manifest(
 pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> ChunkLookup {
     let read = run_blocking(move || store.read(blob, chunk)).await;
     read.unwrap_or_else(|error| {
-        tracing::warn!(target: LOG_TARGET, %blob, chunk, error = chain(&error), "cannot send a chunk to a peer");
+        tracing::warn!(%blob, chunk, error = chain(&error), "cannot send a chunk to a peer");
         ChunkLookup::Absent
     })
 }
@@ -143,7 +140,7 @@ pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> ChunkL
 /// The chunks of a blob that this node can serve.
 pub(super) async fn present_chunks(store: Store, blob: BlobId) -> ChunkSet {
     run_blocking(move || store.present_chunks(blob)).await.unwrap_or_else(|error| {
-        tracing::warn!(target: LOG_TARGET, %blob, error = chain(&error), "cannot list the stored chunks of a blob");
+        tracing::warn!(%blob, error = chain(&error), "cannot list the stored chunks of a blob");
         ChunkSet::new()
     })
 }
@@ -161,7 +158,7 @@ pub(super) async fn manifest_page(store: Store, blob: BlobId, first: u32) -> Opt
         Ok(Some((manifest.bytes(), page.freeze())))
     });
     page.await.unwrap_or_else(|error| {
-        tracing::warn!(target: LOG_TARGET, %blob, error = chain(&error), "cannot read a blob's list of chunks");
+        tracing::warn!(%blob, error = chain(&error), "cannot read a blob's list of chunks");
         None
     })
 }

@@ -20,9 +20,6 @@ use allhands_os::sync::Mutex;
 use allhands_store::blobs::link_or_copy;
 use allhands_store::scratch::Directory;
 
-/// Log filters use this name, so it does not follow the path of the module.
-const LOG_TARGET: &str = "allhands_server::cache::files";
-
 /// The blob files of one table.
 #[derive(Debug)]
 pub(super) struct BlobFiles {
@@ -76,7 +73,7 @@ impl BlobFiles {
     pub(super) fn remove(&self, blob: &BlobId) {
         match std::fs::remove_file(self.path(blob)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(target: LOG_TARGET, %blob, %error, "cannot remove the file of a cached result");
+                tracing::warn!(%blob, %error, "cannot remove the file of a cached result");
             }
             _ => {}
         }

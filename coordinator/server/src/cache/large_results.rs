@@ -15,9 +15,6 @@ use super::refresh::PendingRefresh;
 use super::table::{Changes, Table};
 use super::{Config, evict};
 
-/// Log filters use this name, so it does not follow the path of the module.
-const LOG_TARGET: &str = "allhands_server::cache::large_results";
-
 /// Limit on pending bytes, which must all fit into the program's store. If the cache's disk cannot
 /// keep up, further results are not cached.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
@@ -70,7 +67,7 @@ impl LargeResultWriter {
         };
         let pending: u64 = self.pending().values().map(bytes).sum();
         if pending > 0 && pending + bytes(&result) > PENDING_BYTES_MAX {
-            tracing::warn!(target: LOG_TARGET,
+            tracing::warn!(
                 function = function.1.function,
                 bytes = bytes(&result),
                 "the result cache's disk is too slow; a large result was not cached"
@@ -85,7 +82,7 @@ impl LargeResultWriter {
             let pending = Arc::clone(&self.pending);
             let work = move || {
                 if let Err(error) = table.remove_orphan_files() {
-                    tracing::debug!(target: LOG_TARGET, %error, "cannot clean up leftover files in the result cache");
+                    tracing::debug!(%error, "cannot clean up leftover files in the result cache");
                 }
                 for job in &receiver {
                     run_import(&table, &config, &pending, job);
@@ -94,7 +91,7 @@ impl LargeResultWriter {
             match thread::Builder::new().name("allhands-archive".into()).spawn(work) {
                 Ok(thread) => self.writer = Some((jobs, thread)),
                 Err(error) => {
-                    tracing::warn!(target: LOG_TARGET, %error, "cannot start the result cache's thread; a large result was not cached");
+                    tracing::warn!(%error, "cannot start the result cache's thread; a large result was not cached");
                     drop(self.pending().remove(&key));
                     return false;
                 }
@@ -127,7 +124,7 @@ fn write_result(
         Ok(imported) => imported,
         Err(error) => {
             let error = chain(&error);
-            tracing::warn!(target: LOG_TARGET,
+            tracing::warn!(
                 error,
                 "cannot copy a large result into the cache; it will be computed again"
             );
@@ -139,11 +136,11 @@ fn write_result(
     let kept = table.write_with_blobs(&changes, &BTreeMap::from([function]), imported);
     match &kept {
         Ok(true) => {}
-        Ok(false) => tracing::debug!(target: LOG_TARGET,
+        Ok(false) => tracing::debug!(
             "a large result was not cached: it was evicted while it was being stored"
         ),
         Err(error) => {
-            tracing::warn!(target: LOG_TARGET, %error, "cannot write a large result to the cache; it will be computed again");
+            tracing::warn!(%error, "cannot write a large result to the cache; it will be computed again");
         }
     }
     kept.unwrap_or(false)
@@ -155,7 +152,7 @@ fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job
         // The write failed, so remove the key's previous result, which is outdated.
         && let Err(error) = table.remove(&[key])
     {
-        tracing::warn!(target: LOG_TARGET, %error, "cannot remove stale results from the cache");
+        tracing::warn!(%error, "cannot remove stale results from the cache");
     }
     // Remove the pending result, unless a newer one has replaced it.
     let is_this_result = |of: &CacheKey, pending: &mut PendingResult| {
@@ -164,6 +161,6 @@ fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job
     pending.lock().extract_if(is_this_result).for_each(drop);
     drop(result);
     if let Err(error) = evict::evict_to_limits(table, config, &mut || {}) {
-        tracing::warn!(target: LOG_TARGET, %error, "cannot shrink the result cache");
+        tracing::warn!(%error, "cannot shrink the result cache");
     }
 }

@@ -18,9 +18,6 @@ use crate::cache::wall_clock_ms;
 use crate::shell::Shell;
 use crate::shell::proposals::{OversizedCommand, Urgency};
 
-/// Log filters use this name, so it does not follow the path of the module.
-const LOG_TARGET: &str = "allhands_server::shell::act";
-
 impl Shell {
     pub(crate) fn run_action(&mut self, action: Action) {
         match action {
@@ -175,13 +172,13 @@ impl Shell {
         let loss =
             self.dispatcher.as_ref().and_then(|dispatcher| dispatcher.loss_of(self.now(), id));
         match loss {
-            Some(WorkerLoss { silent: true, .. }) => tracing::warn!(target: LOG_TARGET,
+            Some(WorkerLoss { silent: true, .. }) => tracing::warn!(
                 "worker {name} is lost: it is connected but not responding; reassigning its tasks"
             ),
-            Some(_) => tracing::warn!(target: LOG_TARGET,
+            Some(_) => tracing::warn!(
                 "worker {name} is lost: it disconnected and has not reconnected; reassigning its tasks"
             ),
-            None => tracing::info!(target: LOG_TARGET, "worker {name} has left"),
+            None => tracing::info!("worker {name} has left"),
         }
     }
 
@@ -247,7 +244,7 @@ impl Shell {
             }
             other => {
                 let command: String = format!("{other:?}").chars().take(200).collect();
-                tracing::error!(target: LOG_TARGET, %command, bytes = encoded_bytes, "a state change is too large for the Raft log (this is a bug in allhands); dropping it");
+                tracing::error!(%command, bytes = encoded_bytes, "a state change is too large for the Raft log (this is a bug in allhands); dropping it");
             }
         }
     }
@@ -260,7 +257,7 @@ impl Shell {
                     match self.read_segment_slice(segment, rows) {
                         Ok(bytes) => run.segments.push(bytes.into()),
                         Err(error) => {
-                            tracing::error!(target: LOG_TARGET, %segment, error, "cannot read task arguments");
+                            tracing::error!(%segment, error, "cannot read task arguments");
                             // An invalid segment makes the worker refuse the range.
                             run.segments.push(Bytes::new().into());
                         }
@@ -283,7 +280,7 @@ impl Shell {
                     match self.segments.read(segment) {
                         Ok(bytes) => shared.context = bytes.into(),
                         Err(error) => {
-                            tracing::error!(target: LOG_TARGET,
+                            tracing::error!(
                                 error = chain(&error),
                                 "cannot read the context data shared by a batch of tasks"
                             );
@@ -339,7 +336,7 @@ impl Shell {
 
     fn read_outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {
         self.read_segment_slice(segment, rows).map_err(|error| {
-            tracing::error!(target: LOG_TARGET, %segment, error, "cannot read a task's outcome");
+            tracing::error!(%segment, error, "cannot read a task's outcome");
             let message = format!("the coordinator's copy is unreadable: {error}");
             let cause = Cause::ResultLost { message };
             Failed { cause, worker: None, attempt: None, tries: 0 }

@@ -22,9 +22,6 @@ use crate::cache::{LookupResult, Owner, Request, Responder, Rows, ServiceEvent, 
 use crate::extent::Extent;
 use crate::shell::Shell;
 
-/// Log filters use this name, so it does not follow the path of the module.
-const LOG_TARGET: &str = "allhands_server::shell::recall";
-
 /// No further cache lookups start while this many bytes of commands wait to be proposed.
 const PENDING_HIT_BYTES_MAX: usize = 64 << 20;
 
@@ -198,7 +195,7 @@ impl Shell {
                         });
                     }
                     Err(error) => {
-                        tracing::error!(target: LOG_TARGET, %error, "the result cache returned malformed data");
+                        tracing::error!(%error, "the result cache returned malformed data");
                     }
                 }
             }
@@ -447,7 +444,7 @@ impl Shell {
     /// Proposes a command on behalf of the cache.
     fn propose_for_cache(&mut self, command: Command) {
         if self.proposals.push(self.now(), command, Urgency::Awaited).is_err() {
-            tracing::error!(target: LOG_TARGET, "cannot deliver a cached result: it is too large for a Raft log entry");
+            tracing::error!("cannot deliver a cached result: it is too large for a Raft log entry");
         }
     }
 }

@@ -14,9 +14,6 @@ use super::super::store_io;
 use super::{CompletedFetch, HolderLink, Input, ReplyLink, Report, Shell};
 use crate::exchange::{Action, Event, Peer, RefusalReason, WantFailure, WantId};
 
-/// Users' log filters rely on this target, so it stays fixed although the module's path differs.
-const LOG_TARGET: &str = "allhands_transfer::node::shell::act";
-
 impl Shell {
     /// Carries out one action. Failures are added to `failed`.
     pub(super) fn perform(&mut self, action: Action, failed: &mut Vec<Event>) {
@@ -70,7 +67,7 @@ impl Shell {
             }
             Action::ReportCorruption { peer, blob } => {
                 if let Some(node) = self.peers.node(peer).cloned() {
-                    tracing::warn!(target: LOG_TARGET, %node, %blob, "a peer sent corrupt data; no longer fetching this blob from it");
+                    tracing::warn!(%node, %blob, "a peer sent corrupt data; no longer fetching this blob from it");
                     self.report(Report::CorruptData { node, blob });
                 }
             }

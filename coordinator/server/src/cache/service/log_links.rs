@@ -6,9 +6,6 @@ use super::Service;
 use crate::cache::entry::LogLocation;
 use crate::extent::Extent;
 
-/// Log filters use this name, so it does not follow the path of the module.
-const LOG_TARGET: &str = "allhands_server::cache::service::logged";
-
 /// The longest time for which trimming blocks requests.
 const TRIM_TIME_SLICE: Duration = Duration::from_millis(20);
 /// The interval between attempts to trim files to which the log or a snapshot still has a hard
@@ -80,7 +77,7 @@ impl Service {
         self.log_links.last_linked = None;
         while let Some(number) = table.next_untrimmed(from) {
             if let Err(error) = table.trim_log_file(number) {
-                tracing::debug!(target: LOG_TARGET, %error, number, "cannot free the space of removed cached results");
+                tracing::debug!(%error, number, "cannot free the space of removed cached results");
             }
             from = number + 1;
             if begun.elapsed() >= TRIM_TIME_SLICE {
