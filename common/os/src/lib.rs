@@ -22,6 +22,7 @@
 //!   output of C code.
 //! * [`observe`] reports which files a process accesses, using `interpose`. A [`journal`] can
 //!   record them.
+//! * [`shell`] quotes words for a shell.
 //! * [`sync`] has the locks that all our crates use.
 //!
 //! Only `abort_message`, `account`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `glibc`,
@@ -55,6 +56,7 @@ pub mod own_threads;
 pub mod printer;
 pub mod priority;
 pub mod proc;
+pub mod shell;
 pub mod shield;
 pub mod stack;
 pub mod sync;
