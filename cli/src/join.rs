@@ -15,6 +15,7 @@ use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
 use allhands_common::trust::NAME_BYTES_MAX;
 use allhands_common::wire::driver::SPOT_RESOURCE;
+use allhands_os::shell::quote_lossy;
 use anyhow::{Context, ensure};
 use serde::Serialize;
 use tokio::runtime::Builder;
@@ -135,7 +136,7 @@ fn failure_message(participle: &str, path: &Path) -> String {
 
 /// The command with which another machine joins.
 pub(crate) fn join_command_line(role: Role, coordinators: &str, token: &JoinToken) -> String {
-    let coordinators = output::quote(coordinators);
+    let coordinators = quote_lossy(coordinators);
     match role {
         Role::Client => format!("allhands join {coordinators} --token {token} --dir ./allhands"),
         _ => format!(
@@ -178,7 +179,7 @@ pub(crate) fn cloud_init_script(
         ("notice", &spot.map(|cloud| spot_notice_command(cloud, METADATA_URL)).unwrap_or_default()),
         ("configuration", &configuration),
     ];
-    let variables = variables.map(|(name, value)| format!("{name}={}\n", output::quote(value)));
+    let variables = variables.map(|(name, value)| format!("{name}={}\n", quote_lossy(value)));
     format!("#!/bin/sh\n{}{}", variables.concat(), include_str!("join/script.sh"))
 }
 

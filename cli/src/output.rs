@@ -7,6 +7,7 @@ use std::path::Path;
 
 use allhands_history::formatting::{escaped, is_direction_mark};
 use allhands_os::proc;
+use allhands_os::shell::quote_lossy;
 use allhands_variables::ALLHANDS_CLUSTER;
 use rustix::process::getppid;
 use serde::Serialize;
@@ -113,23 +114,8 @@ pub(crate) fn export_command(dir: &Path) -> String {
     let shell = getppid().and_then(|parent| proc::executable(parent.as_raw_pid()));
     let name = shell.as_deref().and_then(Path::file_name).unwrap_or_default();
     match name.to_string_lossy().trim_end_matches(" (deleted)").ends_with("csh") {
-        true => format!("setenv {ALLHANDS_CLUSTER} {}", quote_path(dir)),
-        false => format!("export {ALLHANDS_CLUSTER}={}", quote_path(dir)),
-    }
-}
-
-/// Quotes a path for a shell.
-pub(crate) fn quote_path(path: &Path) -> String {
-    quote(&path.to_string_lossy())
-}
-
-/// Quotes a word for a shell. csh expands `!` even inside quotes.
-pub(crate) fn quote(text: &str) -> String {
-    let plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:=,@+".contains(letter);
-    if text.chars().all(plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''").replace('!', r"'\!'"))
+        true => format!("setenv {ALLHANDS_CLUSTER} {}", quote_lossy(dir)),
+        false => format!("export {ALLHANDS_CLUSTER}={}", quote_lossy(dir)),
     }
 }
 
@@ -149,13 +135,5 @@ mod tests {
         let mut table = Table::new(["id", "name"]);
         table.add_row(["1234".into(), "ä".into()]);
         assert_eq!(table.to_string(), "id    name\n1234  ä\n");
-    }
-
-    #[test]
-    fn quoted_text_round_trips_through_a_shell() {
-        assert_eq!(quote("/tmp/a-b_1"), "/tmp/a-b_1");
-        assert_eq!(quote("/tmp/a b"), "'/tmp/a b'");
-        assert_eq!(quote("a!b"), r"'a'\!'b'");
-        assert_eq!(quote("it's"), r"'it'\''s'");
     }
 }

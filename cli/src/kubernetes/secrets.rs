@@ -20,6 +20,7 @@ use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY};
 use allhands_common::net::identity::{Identity, IdentityError};
 use allhands_common::net::join::JoinToken;
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
+use allhands_os::shell::quote_lossy;
 use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ use super::volume;
 use crate::args::InitKubernetes;
 use crate::directory::{self, PRIVATE_MODE};
 use crate::init::{self, Issuer};
-use crate::output::{self, quote};
+use crate::output;
 
 const RELEASE_FILE: &str = "kubernetes.json";
 const WORKER_TOKEN_FILE: &str = "worker-token";
@@ -77,7 +78,7 @@ pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
          helm install {name} packaging/chart --kube-context {} --namespace {namespace} --set coordinators.count={coordinators} \
          --set image=IMAGE --wait\nFor programs and for `allhands status`:",
         dir.display(),
-        quote(&context),
+        quote_lossy(&context),
     ));
     output::print_line(output::export_command(&dir.canonicalize()?))
 }
@@ -100,7 +101,7 @@ pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
         return output::print_line(format_args!(
             "the certificates are valid for {days} days. The old ones had expired, so restart all \
              pods: kubectl delete pods --context {} --namespace {} --selector {}",
-            quote(&release.context),
+            quote_lossy(&release.context),
             release.namespace,
             release.label_selector()
         ));
@@ -121,7 +122,7 @@ fn create_cluster_dir(release: &Release, dir: &Path, days: u32) -> anyhow::Resul
     let gateways = [1, 2].map(|n| {
         let command = format!(
             "kubectl --context {} -n {namespace} exec -i {name}-gateway-{n} -- allhands",
-            quote(context)
+            quote_lossy(context)
         );
         format!("{}\n", Gateway { host: None, command })
     });
@@ -140,7 +141,7 @@ impl Release {
         let Self { name, context, namespace, coordinators } = self;
         [
             format!("`--release {name}`"),
-            format!("`--context {}`", quote(context)),
+            format!("`--context {}`", quote_lossy(context)),
             format!("`--namespace {namespace}`"),
             format!("`--coordinators {coordinators}`"),
         ]

@@ -16,6 +16,7 @@ use allhands_common::resources::Resources;
 use allhands_common::role::Role;
 use allhands_common::trust::{Token, TrustChange};
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, Demand, InspectRequest};
+use allhands_os::shell::quote_lossy;
 use allhands_store::scratch::Directory;
 use allhands_variables::ALLHANDS_WORKER_NAME;
 use anyhow::{Context, anyhow};
@@ -28,7 +29,7 @@ use crate::invocation::Invocation;
 use crate::launch::cloud::boot::BootScripts;
 use crate::launch::cloud::fleet::Fleet;
 use crate::operator::{AdminClient, AdminError};
-use crate::output::{notice, quote};
+use crate::output::notice;
 use crate::query::{add_token, apply_trust_change, expiry_after, unix_now, with_admin_client};
 use crate::{directory, join, shutdown};
 
@@ -373,8 +374,8 @@ impl Pool<'_> {
         flags.insert("coordinators".into(), coordinators.into());
         flags.insert("token".into(), token.to_string().into());
         let command = std::env::current_exe().context("cannot find the path of this executable")?;
-        let command = quote(&command.to_string_lossy());
-        let configuration = quote(&flags.to_string());
+        let command = quote_lossy(command);
+        let configuration = quote_lossy(flags.to_string());
         let script = include_str!("scale/batch.sh");
         Ok(format!("#!/bin/sh\ncommand={command}\nconfiguration={configuration}\n{script}"))
     }

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use allhands_os::shell::quote_lossy;
 use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
 use crate::invocation::Invocation;
-use crate::output::quote;
 
 /// How long a daemon may take to exit after SIGTERM before it is killed. A worker uses this time to
 /// finish its tasks.
@@ -270,5 +270,5 @@ impl fmt::Display for ExitedDaemon {
 
 fn shell_line(executable: &std::path::Path, arguments: &[OsString]) -> String {
     let words = std::iter::once(executable.as_os_str()).chain(arguments.iter().map(AsRef::as_ref));
-    words.map(|word| quote(&word.to_string_lossy())).collect::<Vec<_>>().join(" ")
+    words.map(quote_lossy).collect::<Vec<_>>().join(" ")
 }

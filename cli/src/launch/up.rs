@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdout};
 
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
+use allhands_os::shell::quote_lossy;
 use allhands_os::sync::Mutex;
 use anyhow::{Context, anyhow, bail, ensure};
 
@@ -374,7 +375,7 @@ fn write_gateways(cluster_dir: &ClusterDir, connected: &[ConnectedHost]) -> anyh
         one.host.job.is_none() && cluster_dir.coordinator_on(&one.host).is_some()
     };
     let lines = connected.iter().filter(usable).map(|one| {
-        let command = output::quote_path(&one.info.dir.join("allhands"));
+        let command = quote_lossy(one.info.dir.join("allhands"));
         let gateway = match one.host.ssh_config {
             Some(_) => {
                 Gateway { host: None, command: format!("ssh {} {command}", one.host.destination()) }

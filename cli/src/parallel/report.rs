@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use allhands::interpreter::warnings;
 use allhands_common::wire::history::without_middle;
 use allhands_os::printer;
+use allhands_os::shell::quote_lossy;
 use anyhow::Context;
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -164,7 +165,7 @@ impl Report {
             End::Exited(0) => format!(
                 "{} cannot come back, since it is a link, a pipe or a socket: remove it at the \
                  command's end, or make a copy instead",
-                output::quote_path(self.relative(outcome.special_file.as_ref()?.as_ref()))
+                quote_lossy(self.relative(outcome.special_file.as_ref()?.as_ref()))
             ),
             End::Exited(NOT_FOUND) => explain_not_found(&command.text, self.is_local),
             End::Exited(status) => format!("exit status {status}"),
@@ -190,7 +191,7 @@ impl Report {
     fn warn_of_shared_file(&mut self, Ended { outcome, .. }: &Ended) {
         let (Some(seen), Ok(Outcome { files, .. })) = (&mut self.files, outcome) else { return };
         if let Some(file) = files.iter().find(|file| !seen.insert(file)) {
-            let file = output::quote_path(self.relative(file.as_ref()));
+            let file = quote_lossy(self.relative(file.as_ref()));
             self.files = None;
             self.notice(&format!(
                 "warning: several commands have written {file}, each in its own copy of the \

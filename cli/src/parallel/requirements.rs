@@ -8,13 +8,13 @@ use std::path::{self, PathBuf};
 
 use allhands::interpreter::EnvSettings;
 use allhands::interpreter::trees::expand_home;
+use allhands_os::shell::quote_lossy;
 use allhands_worker::pool::THREAD_VARIABLES;
 use anyhow::{anyhow, bail, ensure};
 
 use super::scan::Scan;
 use super::shell::{self, Functions};
 use crate::args::ParallelArgs;
-use crate::output;
 use crate::tools::Tools;
 
 pub(super) const APPEND_CURE: &str = "Let the commands print their lines, and redirect the output \
@@ -94,7 +94,7 @@ pub(super) fn check_appends(template: &[u8]) -> anyhow::Result<()> {
 fn refuse_appending(file: &OsStr) -> anyhow::Error {
     anyhow!(
         "several commands append to {}, which cannot work across machines. {APPEND_CURE}",
-        output::quote_path(file.as_ref())
+        quote_lossy(file)
     )
 }
 
@@ -139,7 +139,7 @@ impl Requirements {
                 !ACTIVATION_SCRIPTS.iter().any(|name| script.ends_with(name)),
                 "an environment that a command activates, as with {}, is not sent: activate it \
                  before `allhands parallel` instead",
-                output::quote_path(&script)
+                quote_lossy(&script)
             );
             needs_more |= self.scripts.insert(path::absolute(script)?);
         }

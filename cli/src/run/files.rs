@@ -11,6 +11,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_os::hex;
+use allhands_os::shell::quote_lossy;
 use anyhow::{Context, anyhow, bail, ensure};
 use tokio::task::spawn_blocking;
 
@@ -124,7 +125,7 @@ async fn prepare(
                 bail!(
                     "job {job} writes outside the current folder: allow that with `--into {}`, or \
                      name another folder",
-                    output::quote_path(&from)
+                    quote_lossy(&from)
                 );
             }
             Some(redirection(from, here))

@@ -17,6 +17,7 @@ use allhands_common::options::variables::Variables;
 use allhands_common::wire::driver::COMMAND_BYTES_MAX;
 use allhands_common::wire::history::without_middle;
 use allhands_os::hex;
+use allhands_os::shell::quote_lossy;
 use allhands_store::tree::is_system_path;
 use allhands_variables::{
     ALLHANDS_DRIVER, ALLHANDS_DRIVER_CHECKPOINTS, ALLHANDS_DRIVER_COLLECTION,
@@ -186,11 +187,8 @@ impl Submission {
 }
 
 fn quote_command(command: &[OsString]) -> String {
-    let quote = |word: &OsString| match word.is_empty() {
-        true => "''".into(),
-        false => output::quote(&word.to_string_lossy()),
-    };
-    without_middle(&command.iter().map(quote).collect::<Vec<_>>().join(" "), COMMAND_BYTES_MAX)
+    let words: Vec<_> = command.iter().map(quote_lossy).collect();
+    without_middle(&words.join(" "), COMMAND_BYTES_MAX)
 }
 
 /// A pipe may only be inherited, and nobody can tell whether anything will come through it.
@@ -214,7 +212,7 @@ fn check_standard_input() -> anyhow::Result<()> {
 fn warn_of_links(shared: &[PathBuf], writable: &[PathBuf]) {
     for (link, target) in links::to_read_only_folders(shared, writable).iter().take(NAMED_PATHS_MAX)
     {
-        let (link, target) = (output::quote_path(link), output::quote_path(target));
+        let (link, target) = (quote_lossy(link), quote_lossy(target));
         output::notice(format_args!(
             "allhands: warning: the program can only read {link}, which leads out of the shared \
              folder. If it writes there, add `--share {target}`"
@@ -236,7 +234,7 @@ fn warn_of_unsent_files(arguments: &[OsString], paths: &NamedPaths) -> anyhow::R
         file.is_some_and(|it| !is_system_path(&it) && !named.iter().any(|one| it.starts_with(one)))
     };
     let files = values.map(|value| Path::new(OsStr::from_bytes(value))).filter(is_unsent);
-    for file in files.take(NAMED_PATHS_MAX).map(output::quote_path) {
+    for file in files.take(NAMED_PATHS_MAX).map(quote_lossy) {
         output::notice(format_args!(
             "allhands: warning: the program does not see your file {file}. If it reads that, add \
              `--files {file}`"

@@ -8,6 +8,7 @@ use allhands_calls::outputs::collection::Report;
 use allhands_common::id::JobId;
 use allhands_common::time::ClusterTime;
 use allhands_originals::{JobRecord, Settings};
+use allhands_os::shell::quote_lossy;
 
 use crate::output;
 
@@ -48,7 +49,7 @@ pub(super) fn stray_warning(
     let mut above: Vec<_> = strays.iter().filter_map(|path| path.parent()).collect();
     above.sort_unstable();
     above.dedup_by(|inner, outer| inner.starts_with(outer));
-    let flag = |path: &&Path| format!("`--outputs {}`", output::quote_path(path));
+    let flag = |path: &&Path| format!("`--outputs {}`", quote_lossy(path));
     (!strays.is_empty()).then(|| {
         format!(
             "the program has written files outside its folders: {}. {}. Next time, give `allhands \

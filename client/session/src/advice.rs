@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use allhands_common::sorted::SortedSet;
+use allhands_os::shell::quote_lossy;
 use allhands_store::tree::Kind;
 use allhands_store::tree::scan::is_left_out;
 use allhands_variables::ALLHANDS_SHARE;
@@ -158,7 +159,7 @@ impl Advice {
             Syntax::Rust => format!("`Parallel::new().share({names:?})`"),
             Syntax::Python => format!("allhands.init(share={names:?})"),
             Syntax::Flags(subcommand) => {
-                let flags = names.iter().map(|name| format!(" --share {}", quote_for_shell(name)));
+                let flags = names.iter().map(|name| format!(" --share {}", quote_lossy(name)));
                 let flags: String = flags.collect();
                 return format!(
                     "{}Use `allhands {subcommand}{flags}`",
@@ -168,7 +169,7 @@ impl Advice {
         };
         // The variable cannot hold a name with one of its separators.
         let variable = (!names.iter().any(|name| name.contains([':', ','])))
-            .then(|| format!(", or set {ALLHANDS_SHARE}={}", quote_for_shell(&names.join(":"))));
+            .then(|| format!(", or set {ALLHANDS_SHARE}={}", quote_lossy(names.join(":"))));
         format!("{}Use {option}{}", refusal.unwrap_or_default(), variable.unwrap_or_default())
     }
 
@@ -184,13 +185,6 @@ impl Advice {
             path if path == "" => ".".into(),
             path => path.display().to_string(),
         }
-    }
-}
-
-pub(crate) fn quote_for_shell(text: &str) -> String {
-    match text.chars().all(|it| it.is_alphanumeric() || "/.:_-+".contains(it)) {
-        true => text.into(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }
 

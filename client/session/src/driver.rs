@@ -5,10 +5,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use allhands_os::shell::quote_lossy;
 use allhands_os::variables;
 use allhands_variables::{ALLHANDS_DRIVER_ID, ALLHANDS_DRIVER_WARNINGS};
 
-use crate::advice::{Advice, quote_for_shell};
+use crate::advice::Advice;
 
 /// Whether `allhands run` has started this program.
 pub fn is_present() -> bool {
@@ -27,7 +28,7 @@ pub(crate) fn advised_folder() -> PathBuf {
 /// Writes `path` as the user would in a command.
 pub fn spell(path: &Path) -> String {
     let home = variables::at_start("HOME").unwrap_or_default().into();
-    quote_for_shell(&Advice::new(advised_folder(), home).spell(path))
+    quote_lossy(Advice::new(advised_folder(), home).spell(path))
 }
 
 /// Hands a warning about files to the driver, so that `allhands collect` can repeat it.

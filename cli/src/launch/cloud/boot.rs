@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use allhands_common::net::join::JoinToken;
+use allhands_os::shell::quote_lossy;
 use anyhow::{Context, ensure};
 
 use super::Lifetime;
@@ -16,7 +17,6 @@ use super::keys::Keys;
 use crate::args::{Provider, SpotProvider};
 use crate::join;
 use crate::launch::watchdog;
-use crate::output::quote;
 
 /// The home of the user that `boot.sh` creates.
 pub(crate) const HOME: &str = "/home/allhands";
@@ -34,11 +34,11 @@ pub(super) fn read_setup(path: &Path) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("cannot read {}: give --setup a script", path.display()))?;
     ensure!(
-        quote(&text).len() <= SETUP_BYTES_MAX,
+        quote_lossy(&text).len() <= SETUP_BYTES_MAX,
         "{} takes {} bytes of a machine's boot script, which has room for {SETUP_BYTES_MAX}: let \
          the script of --setup download the rest",
         path.display(),
-        quote(&text).len()
+        quote_lossy(&text).len()
     );
     Ok(text)
 }
@@ -90,7 +90,7 @@ impl BootScripts {
             ("setup_seconds", SETUP_TIMEOUT.as_secs().to_string()),
             ("has_nvidia_gpus", fleet.worker_type.has_nvidia_gpus().to_string()),
             ("fetch_key", self.keys.read("fetch")?),
-            ("flags", Vec::from_iter(words.iter().map(|flag| quote(flag))).join(" ")),
+            ("flags", Vec::from_iter(words.iter().map(quote_lossy)).join(" ")),
         ];
         let spot = (lifetime == Lifetime::Spot).then_some(match fleet.provider {
             Provider::Aws => SpotProvider::Aws,
@@ -111,7 +111,7 @@ impl BootScripts {
         let lines = common
             .iter()
             .chain(variables)
-            .map(|(name, value)| format!("{name}={}\n", quote(value)));
+            .map(|(name, value)| format!("{name}={}\n", quote_lossy(value)));
         Ok(format!("#!/bin/sh\n{}{}{body}", lines.collect::<String>(), include_str!("boot.sh")))
     }
 }

@@ -11,11 +11,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use allhands_os::shell::quote_lossy;
 use anyhow::{Context, anyhow, ensure};
 
 use super::{Machine, Network};
 use crate::directory::{self, PRIVATE_MODE};
-use crate::output::quote;
 
 pub(crate) const KEYS_DIR: &str = "cloud";
 
@@ -107,10 +107,10 @@ fn proxy_command(setting: &str) -> Option<String> {
         ("proxyjump", hosts) => {
             let hosts = hosts.replace('%', "%%");
             let (jumps, last) = match hosts.rsplit_once(',') {
-                Some((first, last)) => (format!("-J {} ", quote(first)), last),
+                Some((first, last)) => (format!("-J {} ", quote_lossy(first)), last),
                 None => (String::new(), &*hosts),
             };
-            Some(format!("ssh {jumps}-W %h:%p {}", quote(&format!("ssh://{last}"))))
+            Some(format!("ssh {jumps}-W %h:%p {}", quote_lossy(format!("ssh://{last}"))))
         }
         _ => None,
     }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use allhands_os::shell::quote_lossy;
 use allhands_os::sync::Mutex;
 use anyhow::{Context, anyhow, bail};
 use serde::Serialize;
@@ -20,7 +21,6 @@ use serde::de::DeserializeOwned;
 
 use super::cluster_dir::Host;
 use crate::launch::host::RESPONSE_LINE_PREFIX;
-use crate::output::{quote, quote_path};
 
 /// How long to wait for a host's response. This leaves time for the user to type a two-factor code,
 /// or for the host to stop its daemons.
@@ -104,8 +104,10 @@ impl Login {
         let base = host.base.as_deref();
         let job = host.job.as_deref();
         let own = [("name", &*name), ("base", base.unwrap_or("")), ("job", job.unwrap_or(""))];
-        let set =
-            own.iter().chain(variables).map(|(name, value)| format!("{name}={}\n", quote(value)));
+        let set = own
+            .iter()
+            .chain(variables)
+            .map(|(name, value)| format!("{name}={}\n", quote_lossy(value)));
         // The braces make the script one compound command. `sh` thus reads the whole script before
         // running it, and never consumes the input that follows.
         let set = set.collect::<String>();
@@ -222,7 +224,7 @@ impl Host {
     /// What a user would type after `ssh` to reach this host.
     pub(super) fn destination(&self) -> String {
         match &self.ssh_config {
-            Some(config) => format!("-F {} {}", quote_path(config), self.name),
+            Some(config) => format!("-F {} {}", quote_lossy(config), self.name),
             None => self.name.clone(),
         }
     }

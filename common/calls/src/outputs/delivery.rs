@@ -14,6 +14,7 @@ use allhands_originals::contents::{self, Digest};
 use allhands_originals::disk::{self, Open, disk};
 use allhands_originals::{Existing, Keeper, Moment, NewFile, Staged, Transaction, failure};
 use allhands_os::proc;
+use allhands_os::shell::quote_lossy;
 use allhands_os::sync::Mutex;
 use allhands_store::attributes;
 use allhands_store::folder::{before_linking, before_replacing};
@@ -57,8 +58,8 @@ impl Versions {
     pub(super) fn command_to_restore(&self, keeper: &Mutex<Keeper>, path: &Path) -> Option<String> {
         let is_kept = self.kept.contains(&hash_path(path)) && keeper.lock().is_reachable();
         is_kept.then(|| {
-            let quoted = path.display().to_string().replace('\'', r"'\''");
-            format!("allhands originals {} --restore '{quoted}'", keeper.lock().job())
+            let quoted = quote_lossy(path);
+            format!("allhands originals {} --restore {quoted}", keeper.lock().job())
         })
     }
 
