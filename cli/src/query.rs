@@ -359,7 +359,7 @@ pub(crate) fn cancel(args: &CancelArgs) -> anyhow::Result<()> {
     with_job_source(query, async |source| {
         let request = match (*target, group) {
             (CancelTarget::Job(job), None) => match grace_ms {
-                Some(grace_ms) if source.stops_programs().await? => {
+                Some(grace_ms) if matches!(source, JobSource::Cluster(_)) => {
                     AdminRequest::CancelProgram { job, grace_ms }
                 }
                 _ => AdminRequest::CancelJob(job),

@@ -26,11 +26,12 @@ mod summary;
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use allhands::Cluster;
 use allhands::interpreter::warnings;
 use allhands_common::chain::chain;
-use allhands_common::frame::DRIVER_VERSION;
+use allhands_common::frame::SAVE_VERSION;
 use allhands_common::id::JobId;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, Status, WorkerView};
@@ -38,6 +39,7 @@ use allhands_common::wire::driver::SPOT_RESOURCE;
 use anyhow::{Context, ensure};
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use crate::args::{CollectArgs, ConnectArgs, LogsArgs, RunArgs};
 use crate::operator::{AdminClient, AdminError};
@@ -47,10 +49,15 @@ pub(crate) use driver::drive;
 use follow::Follower;
 use submit::Submission;
 
+/// How long a leader may take to raise the protocol of its log. It tries at least once a second.
+const RAISE_TIMEOUT: Duration = Duration::from_secs(3);
+const RAISE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
     warnings::advise_flags_of("run");
     let mut submission = Submission::new(args)?;
-    let job = with_cluster(&args.connect, async |client, status| {
+    let job = with_cluster(&args.connect, async |client| {
+        let status = status_if_ready(client).await?;
         submission.ask_for_saves(status.protocol)?;
         let mut interrupted = pin!(shutdown_signal()?);
         let job = hand_over(client, submission, &mut interrupted).await?;
@@ -61,7 +68,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
         output::notice(format_args!(
             "allhands: job {job} needs this machine no more. Ctrl-C only detaches from it"
         ));
-        let follow = async { Follower::connect(client, &status, job).await?.print_to_end().await };
+        let follow = async { Follower::connect(client, job).await?.print_to_end().await };
         let ended = tokio::select! {
             ended = follow => ended,
             () = interrupted => Err(exit::Status(exit::INTERRUPTED).into()),
@@ -78,8 +85,8 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
 }
 
 pub(crate) fn logs(LogsArgs { job, follow, tail, connect }: &LogsArgs) -> anyhow::Result<()> {
-    with_cluster(connect, async |client, status| {
-        let mut follower = Follower::connect(client, &status, *job).await?;
+    with_cluster(connect, async |client| {
+        let mut follower = Follower::connect(client, *job).await?;
         if let Some(lines) = tail {
             follower.print_tail(*lines).await?;
         }
@@ -101,11 +108,11 @@ pub(crate) fn collect(args: &CollectArgs) -> anyhow::Result<()> {
         None => files::Target::CurrentFolder,
     };
     warnings::advise_flags_of("run");
-    exit_with(with_cluster(connect, async |client, status| {
+    exit_with(with_cluster(connect, async |client| {
         let mut first_failure = 0;
         for &job in jobs {
             let collect = async {
-                let mut follower = Follower::connect(client, &status, job).await?;
+                let mut follower = Follower::connect(client, job).await?;
                 if *now {
                     return files::fetch(client, job, follower.look().await?, target, false).await;
                 }
@@ -130,29 +137,43 @@ fn exit_with(status: u8) -> anyhow::Result<()> {
     if status == 0 { Ok(()) } else { Err(exit::Status(status).into()) }
 }
 
-/// Calls `work` with a client of a cluster that knows drivers.
+/// Calls `work` with a client of the cluster.
 fn with_cluster<T>(
     connect: &ConnectArgs,
-    work: impl AsyncFnOnce(&AdminClient, Status) -> anyhow::Result<T>,
+    work: impl AsyncFnOnce(&AdminClient) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let done = runtime.block_on(async {
         let client = connect.to_query().admin_client(Role::Client)?;
-        let AdminResponse::Status(status) = client.request(&AdminRequest::Status).await? else {
-            return Err(AdminError::Unexpected.into());
-        };
-        ensure!(
-            status.protocol >= DRIVER_VERSION,
-            "the cluster cannot run programs, because some coordinator is down or has a release \
-             before 0.1.4: upgrade and start all coordinators"
-        );
-        let done = work(&client, status).await;
+        let done = work(&client).await;
         client.close().await;
         done
     });
     // An interrupted upload must not hold up the exit.
     runtime.shutdown_background();
     done
+}
+
+/// The status of a cluster whose log can keep a program and its saves.
+async fn status_if_ready(client: &AdminClient) -> anyhow::Result<Status> {
+    let deadline = Instant::now() + RAISE_TIMEOUT;
+    loop {
+        let AdminResponse::Status(status) = client.request(&AdminRequest::Status).await? else {
+            return Err(AdminError::Unexpected.into());
+        };
+        if status.protocol >= SAVE_VERSION {
+            return Ok(status);
+        }
+
+        // A new log, or one that an earlier release has stored, is raised just after the election.
+        // A leader of 0.1.5 first waits until it has reached all coordinators.
+        ensure!(
+            Instant::now() < deadline,
+            "the cluster cannot run programs, because some coordinator is down or has a release \
+             before 0.1.5: upgrade and start all coordinators"
+        );
+        sleep(RAISE_POLL_INTERVAL).await;
+    }
 }
 
 /// Opens a program's session with the client's cluster and identity.

@@ -48,14 +48,8 @@ pub const MAGIC: [u8; 4] = *b"AHND";
 /// The newest protocol that this build speaks.
 pub const PROTOCOL_VERSION: u16 = 21;
 
-/// The first protocol version whose clients send [patches](crate::program::Piece::Patch).
-pub const PATCH_VERSION: u16 = 21;
-
-/// The first protocol version whose clients are told of [hold-ups](crate::wire::holdup).
-pub const HOLDUP_VERSION: u16 = 21;
-
-/// The first protocol version that passes on [questions about filters](crate::wire::log_filter).
-pub const LOG_FILTER_VERSION: u16 = 21;
+// What follows are the versions of the *log*. A stored log keeps its version until a leader raises
+// it, and its entries are applied by that version's rules, so these outlast `OLDEST_VERSION`.
 
 /// The first protocol version whose log has the [saves](crate::wire::saves) of drivers.
 pub const SAVE_VERSION: u16 = 21;
@@ -73,11 +67,10 @@ pub const CACHE_TRANSFER_VERSION: u16 = 19;
 pub const LINEAGE_VERSION: u16 = 19;
 
 /// The first protocol version whose log may refer to [results in workers' memory](crate::resident).
-/// A stored log keeps an older version until the leader raises it.
 pub const RESIDENT_VALUES_VERSION: u16 = 18;
 
 /// The oldest supported protocol: that of the last release.
-pub const OLDEST_VERSION: u16 = 20;
+pub const OLDEST_VERSION: u16 = 21;
 
 /// The newest protocol version that this process speaks. Tests can override the number, without
 /// changing any behaviour.

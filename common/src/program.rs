@@ -44,12 +44,14 @@ pub enum Piece {
     Manifest,
     /// The chunk with this index.
     Chunk(u32),
-    /// A compressed chunk. If `base` names an earlier build, zstd may refer to that build, as
-    /// clients of 0.1.4 let it. Requested only from a client that [offers
+    /// A compressed chunk. Requested only from a client that [offers
     /// compression](crate::wire::client::FromClient::OfferCompression).
-    Compressed { chunk: u32, base: Option<ProgramId> },
+    Compressed {
+        chunk: u32,
+        /// Always `None`, and kept for its byte on the wire.
+        retired: Option<()>,
+    },
     /// A chunk as its difference from the earlier build `base`, which the client has offered.
-    /// Requested only from [`PATCH_VERSION`](crate::frame::PATCH_VERSION) on.
     Patch { chunk: u32, base: ProgramId },
 }
 

@@ -1,10 +1,9 @@
-//! Raises the log's protocol version to the newest version that all coordinators support, once all
-//! of them have been reached.
+//! Raises the log's protocol version to the newest version that all coordinators support.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_common::frame::newest_version;
+use allhands_common::frame::{OLDEST_VERSION, newest_version};
 use allhands_server::ServerHandle;
 use tokio::time::sleep;
 
@@ -31,15 +30,13 @@ pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, serve
         if !leadership.borrow().am_leader {
             continue;
         }
+
         let members = node.members().borrow().clone();
         let others =
             members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
-        // `None` sorts lowest, so a coordinator that was never reached blocks the upgrade. It may
-        // run an older release.
-        let common =
-            others.map(|id| peers.protocol(id)).chain([Some(newest_version())]).min().flatten();
-        if let Some(protocol) = common {
-            server.raise_protocol(protocol).await;
-        }
+        // A coordinator that was never reached may run the last release. It cannot run an older one,
+        // since that could not connect.
+        let protocols = others.map(|id| peers.protocol(id).unwrap_or(OLDEST_VERSION));
+        server.raise_protocol(protocols.fold(newest_version(), u16::min)).await;
     }
 }

@@ -59,8 +59,6 @@ pub(crate) struct Session {
     /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that
     /// it was given: heartbeats, and one report for each outcome that it still keeps.
     send_queues: HashMap<LinkId, UnboundedSender<FromWorker>>,
-    /// The protocol version of each link, when it last came up.
-    versions: HashMap<LinkId, u16>,
     events: mpsc::Receiver<LinkEvent>,
     /// `None` in an embedded cluster.
     remotes: Option<Remotes>,
@@ -127,7 +125,6 @@ impl Session {
         Self {
             tracker: LeaderTracker::default(),
             send_queues: HashMap::default(),
-            versions: HashMap::default(),
             events,
             remotes,
             refusals: SortedMap::new(),
@@ -169,11 +166,6 @@ impl Session {
         self.tracker.leader_link().is_some()
     }
 
-    /// The protocol version of the link to the leader, if there is one.
-    pub(crate) fn leader_version(&self) -> Option<u16> {
-        self.versions.get(&self.tracker.leader_link()?).copied()
-    }
-
     /// Closes the links gracefully, so that queued messages still arrive.
     pub(crate) async fn end(self) {
         let Self { send_queues, events, remotes, mut tasks, .. } = self;
@@ -194,7 +186,7 @@ impl Session {
             return None;
         }
         let change = match event {
-            Event::Up { coordinator, version, out } => {
+            Event::Up { coordinator, out, .. } => {
                 let remotes = self.remotes.as_mut().zip(coordinator);
                 let double =
                     remotes.and_then(|(remotes, id)| remotes.roster.record_coordinator(peer.0, id));
@@ -203,7 +195,6 @@ impl Session {
                 }
                 self.refusals.remove(&peer);
                 self.send_queues.insert(peer, out);
-                self.versions.insert(peer, version);
                 let change = self.tracker.link_up(peer, coordinator);
                 double.and_then(|double| self.end_link(LinkId(double))).or(change)
             }

@@ -14,7 +14,6 @@ use std::sync::Once;
 use std::time::Duration;
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
-use allhands_common::frame::LOG_FILTER_VERSION;
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_TRANSFER_TIMEOUT_MS, PIN_GRACE_MS, WORKER_RESULT_BATCHES_MAX};
 use allhands_common::net::spawn::LocalBoxFuture;
@@ -567,7 +566,7 @@ impl Shell {
             self.pool.remove_dead(executor);
         }
         if let ExecutorEvent::FilterQuestion(job, question) = event {
-            if self.session.leader_version() >= Some(LOG_FILTER_VERSION) {
+            if self.session.has_leader() {
                 self.session.send(FromWorker::FilterQuestion(job, question));
             } else {
                 self.pool.deliver_filter_answer(question.answer(true));

@@ -1,7 +1,6 @@
 //! The source of information about jobs: a cluster or, if none is named, the local history of
 //! programs that ran without one.
 
-use allhands_common::frame::SAVE_VERSION;
 use allhands_common::net::host_port::history_directory;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_history::programs::LocalPrograms;
@@ -17,13 +16,6 @@ pub(super) enum JobSource<'a> {
 }
 
 impl JobSource<'_> {
-    /// Whether the source gives a cancelled program time to end. Others kill it at once.
-    pub(super) async fn stops_programs(&self) -> Result<bool, AdminError> {
-        let Self::Cluster(operator) = self else { return Ok(false) };
-        let status = operator.request(&AdminRequest::Status).await?;
-        Ok(matches!(status, AdminResponse::Status(status) if status.protocol >= SAVE_VERSION))
-    }
-
     /// Sends a request to the source. The responses `Refused` and `NotFound` become errors.
     pub(super) async fn request(
         &self,

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use allhands_common::bulk::Bulk;
-use allhands_common::frame::SAVE_VERSION;
 use allhands_common::id::JobId;
 use allhands_common::time::ClusterTime;
-use allhands_common::wire::admin::{AdminRequest, AdminResponse, Status};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::driver::{OUTPUT_BYTES_MAX, OutputPage, Phase};
 use allhands_common::wire::printout::{Printout, Stream};
 use allhands_common::wire::saves::{ProgramPage, Save};
@@ -41,8 +40,6 @@ pub(super) struct Follower<'a> {
     leader: LeaderLink<'a>,
     job: JobId,
     next_printout: u64,
-    /// Whether the cluster knows saves.
-    has_saves: bool,
 }
 
 /// What there is to collect of a job.
@@ -75,6 +72,7 @@ impl Files {
         };
         let is_saved = end.is_some();
         // After a start that has saved, a worker of 0.1.4 may have run the program to its end.
+        // The files are then the outputs of its call.
         let save = save.filter(|_| is_saved || !matches!(outcome, Some(Ok(_))));
         let outputs = hex::decode_paths(output.output_paths_hex.as_deref().unwrap_or_default());
         let collection = output.collection.unwrap_or_default();
@@ -92,14 +90,10 @@ impl Files {
 }
 
 impl<'a> Follower<'a> {
-    pub(super) async fn connect(
-        client: &'a AdminClient,
-        status: &Status,
-        job: JobId,
-    ) -> anyhow::Result<Self> {
-        let probe = AdminRequest::ReadOutput { job, from: AFTER_ALL };
+    pub(super) async fn connect(client: &'a AdminClient, job: JobId) -> anyhow::Result<Self> {
+        let probe = AdminRequest::ReadProgram { job, from: AFTER_ALL, wanted_as_of: None };
         let leader = LeaderLink::connect(client, probe, RESPONSE_TIMEOUT).await?;
-        Ok(Self { leader, job, next_printout: 0, has_saves: status.protocol >= SAVE_VERSION })
+        Ok(Self { leader, job, next_printout: 0 })
     }
 
     /// Prints the output so far.
@@ -193,7 +187,6 @@ impl<'a> Follower<'a> {
     /// save must do.
     pub(super) async fn look(&mut self) -> anyhow::Result<Files> {
         let job = self.job;
-        ensure!(self.has_saves, "`--now` needs release 0.1.5 or later on all coordinators");
         let mut asked = self.read_program(AFTER_ALL, None).await?.now;
         let mut notice_at = Some(Instant::now() + WAIT_NOTICE_DELAY);
         loop {
@@ -213,10 +206,6 @@ impl<'a> Follower<'a> {
                 return Ok(files);
             }
             ensure!(!is_waiting, "job {job} has no files yet: it waits for a worker");
-            ensure!(
-                will_save,
-                "job {job} has files only at its end, because 0.1.4 has started it or runs it"
-            );
             if notice_at.take_if(|at| *at <= Instant::now()).is_some() {
                 output::notice(format_args!("allhands: waiting for job {job} to save its files"));
             }
@@ -249,23 +238,9 @@ impl<'a> Follower<'a> {
         from: u64,
         wanted_as_of: Option<ClusterTime>,
     ) -> anyhow::Result<ProgramPage> {
-        let request = match self.has_saves {
-            true => AdminRequest::ReadProgram { job: self.job, from, wanted_as_of },
-            false => AdminRequest::ReadOutput { job: self.job, from },
-        };
+        let request = AdminRequest::ReadProgram { job: self.job, from, wanted_as_of };
         match self.leader.request(request).await? {
             AdminResponse::Program(page) => Ok(*page),
-            AdminResponse::Output(output) => {
-                let now = ClusterTime(0);
-                Ok(ProgramPage {
-                    output,
-                    now,
-                    is_saving: false,
-                    save: None,
-                    failure: None,
-                    end: None,
-                })
-            }
             _ => Err(AdminError::Unexpected.into()),
         }
     }

@@ -125,10 +125,9 @@ impl Executable {
         match piece {
             Piece::Manifest => encode_manifest(manifest),
             Piece::Chunk(chunk) => read_chunk(&self.file, chunk),
-            // A coordinator of 0.1.4 names a base, but the chunk need not refer to it.
             Piece::Compressed { chunk, .. } => compress(&self.file, chunk),
             Piece::Patch { chunk, .. } => {
-                // Nor need a patch, so a copy that is gone or unreadable does no harm.
+                // A patch need not refer to its base, so a copy that is gone does no harm.
                 let diff = |base| patcher.diff(&self.file, chunk, base);
                 diff(base).or_else(|_| diff(None))
             }

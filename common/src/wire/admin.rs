@@ -17,7 +17,7 @@ use crate::role::Role;
 use crate::time::ClusterTime;
 use crate::trust::{IssuedIdentity, Token, TrustChange};
 use crate::wire::cache_transfer::{TransferRequest, TransferResponse};
-use crate::wire::driver::{DriverReport, OutputPage};
+use crate::wire::driver::DriverReport;
 use crate::wire::history::{HistoryPage, LiveJob, Summaries, Summary};
 use crate::wire::members::Members;
 use crate::wire::note::Note;
@@ -106,7 +106,7 @@ pub enum AdminRequest {
         capture_stacks: bool,
     },
     /// Retired, and kept for its position. See [`InspectRequest::pool_resources`].
-    Demand(Resources),
+    RetiredDemand,
     /// Announces that the cluster is shutting down. This concerns autoscaling pools, and workers
     /// that have an idle timeout.
     DismissWorkers,
@@ -114,9 +114,9 @@ pub enum AdminRequest {
     /// caller repeats the request until the worker has drained.
     Drain { worker: WorkerId, immediately: bool },
     /// Retired, and kept for its position. See [`InspectRequest::workers`].
-    PathModes,
+    RetiredPathModes,
     /// Retired, and kept for its position. See [`InspectRequest::pool_arch`].
-    DemandForArch { worker_resources: Resources, arch: String },
+    RetiredDemandForArch,
     /// Requests the information that the [`InspectRequest`] selects. Add new queries there, instead
     /// of adding variants here.
     Inspect(InspectRequest),
@@ -130,12 +130,13 @@ pub enum AdminRequest {
     },
     /// Exports or imports cached results. Only an admin may name another owner.
     TransferCache(TransferRequest),
-    /// The output of a job's [driver](super::driver), from the printout with this number on.
+    /// The command of 0.1.5 finds the leader with this request, and ignores what the response says.
     ReadOutput { job: JobId, from: u64 },
     /// Only a driver sends this. The response comes when the report is committed.
     ReportDriver(DriverReport),
-    /// Like [`Self::ReadOutput`], for a command that can collect [saves](super::saves). The owner
-    /// may ask the driver for a save that is at least as new as `wanted_as_of`.
+    /// The output of a job's [driver](super::driver) from the printout `from` on, and its
+    /// [saves](super::saves). The owner may ask the driver for a save that is at least as new as
+    /// `wanted_as_of`.
     ReadProgram { job: JobId, from: u64, wanted_as_of: Option<ClusterTime> },
     /// Like [`Self::CancelJob`], with the time that the job's program may take to end.
     CancelProgram { job: JobId, grace_ms: u64 },
@@ -215,17 +216,17 @@ pub enum AdminResponse {
     /// The response to [`AdminRequest::Tasks`].
     Tasks(RunningTasks),
     /// Retired, and kept for its position. See [`InspectResponse::demand`].
-    Demand(Option<Demand>),
+    RetiredDemand,
     /// Retired, and kept for its position. See [`WorkerDetails::paths`].
-    PathModes(Vec<(WorkerId, super::measurement::PathMode)>),
+    RetiredPathModes,
     /// The response to [`AdminRequest::Inspect`].
     Inspect(InspectResponse),
     /// The response to [`AdminRequest::ForwardDashboard`].
     ForwardingDashboard { login_path: Option<String> },
     /// The response to [`AdminRequest::TransferCache`].
     TransferCache(TransferResponse),
-    /// The response to [`AdminRequest::ReadOutput`].
-    Output(OutputPage),
+    /// Retired, and kept for its position. See [`Self::Program`].
+    RetiredOutput,
     /// The response to [`AdminRequest::ReadProgram`].
     Program(Box<ProgramPage>),
     /// The response to [`DriverReport::Saves`].
@@ -563,7 +564,6 @@ impl HasBulk for AdminResponse {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::TransferCache(TransferResponse::Page { page, .. }) => page.each_bulk(visit),
-            Self::Output(page) => page.printouts.iter_mut().for_each(visit),
             Self::Program(page) => page.output.printouts.iter_mut().for_each(visit),
             _ => {}
         }

@@ -502,9 +502,7 @@ pub enum ToClient {
     Reader(ToReader),
     Recovery(RecoveryToClient),
     /// What holds up the first result of the client's job. Repeated every second while it lasts.
-    /// Sent only from [`HOLDUP_VERSION`](crate::frame::HOLDUP_VERSION) on.
     Holdup(Holdup),
-    /// Sent only from [`LOG_FILTER_VERSION`](crate::frame::LOG_FILTER_VERSION) on.
     FilterQuestion(WorkerId, FilterQuestion),
 }
 

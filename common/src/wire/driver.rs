@@ -89,7 +89,7 @@ pub enum DriverReport {
     Printed { sequence: u64, printout: Bulk },
     /// The program has ended with this exit status.
     Exited(u8),
-    /// Sent only from [`SAVE_VERSION`](crate::frame::SAVE_VERSION) on.
+    /// Refused until the log has [`SAVE_VERSION`](crate::frame::SAVE_VERSION).
     Saves(SaveReport),
 }
 

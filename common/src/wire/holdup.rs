@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 /// What a worker does for tasks before they can compute. Of several, the last one here is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Preparation {
-    /// One of the next two. A worker of 0.1.4 does not say which.
+    /// One of the next two. No worker sends it, but a leader of 0.1.5 tells it to programs if a
+    /// worker has not yet said which.
     FetchingOrStarting,
     FetchingProgram,
     /// This includes getting a Python environment, and a template's imports.

@@ -42,7 +42,8 @@ pub enum Measurement {
     /// What the worker does for these attempts, none of whose tasks computes. Holds until the next
     /// heartbeat.
     Preparing(Vec<(AttemptId, Preparation)>),
-    /// The worker's drivers make [saves](super::saves). Sent once to each leader.
+    /// The worker's drivers make [saves](super::saves), as all do now. Sent once to each leader,
+    /// because one of 0.1.5 gives drivers to other workers first.
     MakesSaves,
 }
 

@@ -153,7 +153,6 @@ pub enum FromWorker {
     /// random `request` until [`ToWorker::Credential`] arrives.
     WantCredential { job: JobId, request: u64 },
     /// For the program of this job. Never resent.
-    /// Sent only from [`LOG_FILTER_VERSION`](crate::frame::LOG_FILTER_VERSION) on.
     FilterQuestion(JobId, FilterQuestion),
 }
 

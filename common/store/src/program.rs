@@ -214,29 +214,20 @@ impl Assembly {
         self.add_verified_chunk(chunk, &verified.ok_or(AssemblyError::Damaged { chunk })?)
     }
 
-    /// As [`Self::add_chunk`], for a chunk that was compressed, perhaps against the program `base`
-    /// of the same directory.
+    /// As [`Self::add_chunk`], for a chunk that was compressed.
+    ///
+    /// # Errors
+    /// As [`Self::add_chunk`].
+    pub fn add_compressed_chunk(&self, chunk: u32, compressed: &[u8]) -> Result<(), AssemblyError> {
+        let bytes = compression::decompress(compressed);
+        self.add_chunk(chunk, bytes.map_err(|_| AssemblyError::Damaged { chunk })?)
+    }
+
+    /// As [`Self::add_chunk`], for a [patch] against the program `base` of the same directory.
     ///
     /// # Errors
     /// As [`Self::add_chunk`]. The chunk also counts as damaged if `base` is gone, or differs from
     /// the base that the sender used.
-    pub fn add_compressed_chunk(
-        &self,
-        chunk: u32,
-        compressed: &[u8],
-        base: Option<ProgramId>,
-    ) -> Result<(), AssemblyError> {
-        let base = base.map(|base| self.open_base(base));
-        let bytes = base.transpose().and_then(|base| {
-            compression::decompress(compressed, chunk, self.manifest.bytes(), base.as_ref())
-        });
-        self.add_chunk(chunk, bytes.map_err(|_| AssemblyError::Damaged { chunk })?)
-    }
-
-    /// As [`Self::add_compressed_chunk`], for a [patch].
-    ///
-    /// # Errors
-    /// As [`Self::add_compressed_chunk`].
     pub fn add_patch(
         &self,
         chunk: u32,

@@ -19,7 +19,7 @@ pub fn request(job: Option<JobId>, with_output: bool) -> AdminRequest {
     })
 }
 
-/// The programs in the response to a [`request`]. A leader of 0.1.4 lists none.
+/// The programs in the response to a [`request`].
 pub fn programs_in<E>(response: Result<AdminResponse, E>) -> BTreeMap<JobId, ProgramDetails> {
     match response {
         Ok(AdminResponse::Inspect(inspection)) => inspection.programs.unwrap_or_default(),

@@ -430,11 +430,11 @@ fn propose_operator_cancel(
         | AdminRequest::CancelTasks(..)
         | AdminRequest::Batches(_)
         | AdminRequest::Usage
-        | AdminRequest::Demand(_)
-        | AdminRequest::DemandForArch { .. }
+        | AdminRequest::RetiredDemand
+        | AdminRequest::RetiredDemandForArch
         | AdminRequest::DismissWorkers
         | AdminRequest::Drain { .. }
-        | AdminRequest::PathModes
+        | AdminRequest::RetiredPathModes
         | AdminRequest::Inspect(_)
         | AdminRequest::Tasks { .. }
         | AdminRequest::Status

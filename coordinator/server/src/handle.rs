@@ -69,13 +69,9 @@ impl ServerHandle {
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let convert = |link, event| match event {
-                Event::Up { version, out, .. } => LinkEvent::ClientUp {
-                    link,
-                    version,
-                    owner: owner.clone(),
-                    scope: scope.clone(),
-                    out,
-                },
+                Event::Up { out, .. } => {
+                    LinkEvent::ClientUp { link, owner: owner.clone(), scope: scope.clone(), out }
+                }
                 Event::Received(message) => LinkEvent::Client { link, message },
                 Event::Down(_) => LinkEvent::Down { link },
             };

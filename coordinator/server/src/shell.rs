@@ -83,7 +83,6 @@ pub(crate) enum LinkEvent {
     /// A client has connected.
     ClientUp {
         link: LinkId,
-        version: u16,
         owner: String,
         scope: Option<Scope>,
         out: mpsc::UnboundedSender<ToClient>,

@@ -357,11 +357,6 @@ impl Node {
         membership_result(self.raft.change_membership(change, retain).await)
     }
 
-    /// Stands for election at once.
-    pub async fn start_election(&self) -> Result<(), StoppedError> {
-        self.raft.trigger().elect(true).await.map_err(stopped_error)
-    }
-
     /// Hands leadership to another voter, as before a planned stop. Watch [`Node::leader`] for the
     /// outcome.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), StoppedError> {
@@ -370,11 +365,6 @@ impl Node {
             return Ok(());
         }
         self.raft.trigger().transfer_leader(to).await.map_err(stopped_error)
-    }
-
-    /// Takes a snapshot now, whatever the size of the log.
-    pub async fn trigger_snapshot(&self) -> Result<(), StoppedError> {
-        self.raft.trigger().snapshot().await.map_err(stopped_error)
     }
 
     /// This node's positions in the log.

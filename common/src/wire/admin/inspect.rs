@@ -75,7 +75,7 @@ named_fields! {
         pub worker: Option<String>,
         /// As a shell has it, so 128 and the signal if there is one.
         pub status: Option<u8>,
-        /// A driver of 0.1.4 reports none.
+        /// The jobs that 0.1.4 has stored have none.
         pub signal: Option<u8>,
         /// Whether it will not start again.
         pub is_over: Option<bool>,

@@ -134,7 +134,6 @@ pub(super) struct Worker {
     /// The paths under which programs' files appear on this worker, once it has reported them.
     pub(super) path_mode: Option<PathMode>,
     pub(super) file_mode: Option<FileMode>,
-    pub(super) makes_saves: bool,
     bad_disk: Option<BadDisk>,
     /// Whether the worker gets no new work because of its disk.
     is_quarantined: bool,
@@ -434,7 +433,6 @@ impl Workers {
                 draining: new.draining,
                 path_mode: None,
                 file_mode: None,
-                makes_saves: false,
                 bad_disk: None,
                 is_quarantined: false,
                 last_seen: now,

@@ -99,9 +99,9 @@ impl Shell {
                 }
                 AdminResponse::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
-            AdminRequest::ReadOutput { job, from } => self.read_output(*job, *from),
+            AdminRequest::ReadOutput { .. } => AdminResponse::Done(String::new()),
             AdminRequest::ReadProgram { job, from, wanted_as_of } => {
-                self.read_program(&name, (*job, *from), *wanted_as_of)
+                self.read_program(&name, *job, *from, *wanted_as_of)
             }
             AdminRequest::ReportDriver(_) => {
                 AdminResponse::Refused("only a driver may make this request".into())
@@ -110,9 +110,9 @@ impl Shell {
                 let programs = self.inspect_programs(&name, selection, |_| true);
                 AdminResponse::Inspect(InspectResponse { programs, ..self.inspect(selection) })
             }
-            AdminRequest::Demand(_)
-            | AdminRequest::DemandForArch { .. }
-            | AdminRequest::PathModes => {
+            AdminRequest::RetiredDemand
+            | AdminRequest::RetiredDemandForArch
+            | AdminRequest::RetiredPathModes => {
                 AdminResponse::Refused("this request is retired: upgrade the command".into())
             }
             AdminRequest::DismissWorkers => {
@@ -319,11 +319,11 @@ impl Shell {
                 return self.without_job_details(AdminResponse::Inspect(response));
             }
             AdminRequest::Usage
-            | AdminRequest::Demand(_)
-            | AdminRequest::DemandForArch { .. }
+            | AdminRequest::RetiredDemand
+            | AdminRequest::RetiredDemandForArch
             | AdminRequest::DismissWorkers
             | AdminRequest::Drain { .. }
-            | AdminRequest::PathModes
+            | AdminRequest::RetiredPathModes
             | AdminRequest::Inspect(_)
             | AdminRequest::Blobs
             | AdminRequest::ReportDriver(_)

@@ -40,8 +40,7 @@ impl Shell {
 
     fn propose_import(&mut self, page: ResultPage, responder: Responder<TransferResponse>) {
         if self.state.protocol < CACHE_TRANSFER_VERSION {
-            let why = "some coordinator is down, or its release is too old to import results: \
-                       upgrade and start all coordinators";
+            let why = "the leader has not yet raised the protocol of its log";
             return responder.respond(TransferResponse::NotYet(why.into()));
         }
         let request_id = self.next_cache_request_id();

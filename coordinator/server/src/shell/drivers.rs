@@ -226,27 +226,12 @@ impl Shell {
         }
     }
 
-    /// The response to [`AdminRequest::ReadOutput`](allhands_common::wire::admin::AdminRequest).
-    /// Its sender knows no saves, and would collect none of the files in one.
-    pub(super) fn read_output(&self, job: JobId, from: u64) -> AdminResponse {
-        let has_saved_all = self.state.supervision(job).is_some_and(|it| it.end.is_some());
-        match self.output_page(job, from) {
-            Ok(page @ OutputPage { phase: Phase::Exited(status), .. }) if has_saved_all => {
-                let why = format!(
-                    "its program has exited with status {status}, and only `allhands` 0.1.5 or \
-                     later can collect its files"
-                );
-                AdminResponse::Output(OutputPage { phase: Phase::Stopped(why), ..page })
-            }
-            page => page.map_or_else(AdminResponse::Refused, AdminResponse::Output),
-        }
-    }
-
     /// The response to [`AdminRequest::ReadProgram`](allhands_common::wire::admin::AdminRequest).
     pub(super) fn read_program(
         &mut self,
         requester: &str,
-        (job, from): (JobId, u64),
+        job: JobId,
+        from: u64,
         wanted_as_of: Option<ClusterTime>,
     ) -> AdminResponse {
         let Some(dispatcher) = &self.dispatcher else { return self.not_leader_response() };

@@ -18,7 +18,7 @@ use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::ClientUp { link, version, owner, scope, out: outgoing } => {
+            LinkEvent::ClientUp { link, owner, scope, out: outgoing } => {
                 self.announce_leader(|term, leader| {
                     let _ = outgoing.send(ToClient::Leader { term, leader });
                 });
@@ -27,7 +27,6 @@ impl Shell {
                 }
                 let last_calls_all_hit = Arc::default();
                 let new = ConnectedClient {
-                    version,
                     owner,
                     scope,
                     outgoing,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use allhands_common::frame::HOLDUP_VERSION;
 use allhands_common::id::{JobId, SessionId, Term, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::{FromClient, ToClient};
@@ -19,8 +18,6 @@ pub(crate) struct LinkId(pub(crate) u64);
 /// A client's link.
 #[derive(Debug)]
 pub(crate) struct ConnectedClient {
-    /// The protocol version of the link.
-    pub(crate) version: u16,
     /// The name in the client's certificate.
     pub(crate) owner: String,
     /// Set if that certificate is a driver's.
@@ -92,9 +89,7 @@ impl LinkTable {
 
     /// Sends over a client's link, whether or not this node leads.
     pub(crate) fn send_to_client(&self, link: LinkId, message: ToClient) {
-        let needed_version =
-            if matches!(message, ToClient::Holdup(_)) { HOLDUP_VERSION } else { 0 };
-        if let Some(link) = self.clients.get(&link).filter(|link| link.version >= needed_version) {
+        if let Some(link) = self.clients.get(&link) {
             // A closed link is noticed by its reader.
             let _ = link.outgoing.send(message);
         }
@@ -140,26 +135,6 @@ impl LinkTable {
     pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
         if let Some(link) = self.worker_link(worker) {
             let _ = link.outgoing.send(message);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use allhands_common::wire::holdup::Holdup;
-
-    use super::*;
-    use crate::shell::programs::tests::rig;
-
-    #[tokio::test]
-    async fn client_of_the_last_release_is_not_told_of_holdups() {
-        let mut rig = rig();
-        let link = *rig.shell.links.clients.keys().next().unwrap();
-        for (version, is_told) in [(HOLDUP_VERSION, true), (HOLDUP_VERSION - 1, false)] {
-            while rig.client.try_recv().is_ok() {}
-            rig.shell.links.clients.get_mut(&link).unwrap().version = version;
-            rig.shell.links.send_to_client(link, ToClient::Holdup(Holdup::Queued("busy".into())));
-            assert_eq!(rig.client.try_recv().is_ok(), is_told);
         }
     }
 }

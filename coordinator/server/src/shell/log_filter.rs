@@ -1,6 +1,5 @@
 //! Forwards [questions about a program's filter](allhands_common::wire::log_filter).
 
-use allhands_common::frame::LOG_FILTER_VERSION;
 use allhands_common::id::{JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::log_filter::FilterQuestion;
@@ -16,8 +15,7 @@ impl Shell {
 
     fn ask_session(&self, worker: WorkerId, session: Option<SessionId>, question: FilterQuestion) {
         let link = session.and_then(|session| self.links.sessions.get(&session));
-        let client = link.and_then(|link| self.links.clients.get(link));
-        match client.filter(|client| client.version >= LOG_FILTER_VERSION) {
+        match link.and_then(|link| self.links.clients.get(link)) {
             Some(client) => _ = client.outgoing.send(ToClient::FilterQuestion(worker, question)),
             None => {
                 self.links.send_to_worker(worker, ToWorker::FilterAnswer(question.answer(true)))
@@ -34,15 +32,10 @@ mod tests {
     use crate::shell::programs::tests::{CLIENT, WORKER, rig};
 
     #[tokio::test]
-    async fn leader_answers_for_a_program_that_is_away_or_of_the_last_release() {
+    async fn leader_answers_for_a_program_that_is_away() {
         let question = FilterQuestion { executor: ExecutorId(1), token: 2, callsite: Vec::new() };
-        for (session, version, is_asked) in [
-            (Some(CLIENT), LOG_FILTER_VERSION, true),
-            (Some(CLIENT), LOG_FILTER_VERSION - 1, false),
-            (None, LOG_FILTER_VERSION, false),
-        ] {
+        for (session, is_asked) in [(Some(CLIENT), true), (None, false)] {
             let mut rig = rig();
-            rig.shell.links.clients.values_mut().for_each(|client| client.version = version);
             rig.shell.ask_session(WORKER, session, question.clone());
             assert_eq!(rig.client.try_recv().is_ok(), is_asked);
             let answer = ToWorker::FilterAnswer(question.answer(true));

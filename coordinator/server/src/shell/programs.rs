@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::chain::chain;
-use allhands_common::frame::PATCH_VERSION;
 use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{CoordinatorId, WorkerId};
 use allhands_common::limit::PROGRAM_BYTES_MAX;
@@ -308,9 +307,7 @@ impl Shell {
                 let target = Arc::clone(assembly);
                 self.programs.background_tasks.spawn_blocking(move || {
                     let result = match piece {
-                        Piece::Compressed { base, .. } => {
-                            target.add_compressed_chunk(chunk, &bytes, base)
-                        }
+                        Piece::Compressed { .. } => target.add_compressed_chunk(chunk, &bytes),
                         Piece::Patch { base, .. } => target.add_patch(chunk, &bytes, base),
                         Piece::Manifest | Piece::Chunk(_) => target.add_chunk(chunk, bytes),
                     };
@@ -339,10 +336,7 @@ impl Shell {
             (Ok(()), _) => self.continue_upload(id),
             // The compression base is damaged or missing, here or at the client. Request the chunk
             // again without a base.
-            (
-                Err(AssemblyError::Damaged { chunk }),
-                Piece::Compressed { base: Some(_), .. } | Piece::Patch { .. },
-            ) => {
+            (Err(AssemblyError::Damaged { chunk }), Piece::Patch { .. }) => {
                 upload.compression_base = None;
                 upload.unrequested.push_front(chunk);
                 self.continue_upload(id);
@@ -355,14 +349,13 @@ impl Shell {
     fn continue_upload(&mut self, id: ProgramId) {
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
         let from = upload.source_link;
-        let can_patch = self.links.clients.get(&from).is_some_and(|it| it.version >= PATCH_VERSION);
         while upload.requested.len() < CHUNKS_REQUESTED_MAX
             && let Some(chunk) = upload.unrequested.pop_front()
         {
             let piece = match upload.compression_base {
-                Some(base) if can_patch => Piece::Patch { chunk, base },
-                base if upload.is_compressed => Piece::Compressed { chunk, base },
-                _ => Piece::Chunk(chunk),
+                Some(base) => Piece::Patch { chunk, base },
+                None if upload.is_compressed => Piece::Compressed { chunk, retired: None },
+                None => Piece::Chunk(chunk),
             };
             upload.requested.insert(piece, false);
             self.links.send_to_client(from, ToClient::WantProgram { program: id, piece });

@@ -64,12 +64,6 @@ fn nothing_is_told_while_one_task_computes() {
 }
 
 #[test]
-fn worker_of_the_last_release_is_said_to_fetch_or_start() {
-    let starting = [Measurement::Starting(vec![attempt(0), attempt(1)])];
-    assert_eq!(pass(&mut leader(), 2, 2, &starting), [on_worker(Preparation::FetchingOrStarting)]);
-}
-
-#[test]
 fn worker_that_does_not_say_why_it_starts_nothing_is_not_called_busy() {
     assert_eq!(pass(&mut leader(), 9, 0, &[]), []);
 }

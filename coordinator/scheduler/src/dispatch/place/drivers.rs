@@ -16,8 +16,8 @@ use crate::dispatch::workers::Worker;
 use crate::{Action, Command, RerunReason, State};
 
 impl Placer<'_> {
-    /// If the batch is a driver's, chooses a worker that makes saves and is not likely to be taken
-    /// back. Among those it prefers one with the program's own paths, then the one that would have
+    /// If the batch is a driver's, chooses a worker that is not likely to be taken back. Among
+    /// those it prefers one with the program's own paths, then the one that would have
     /// the most memory for each of its programs, and then the least loaded.
     pub(super) fn assign_driver(&self, candidate: CandidateBatch) -> Option<Assignment> {
         let CandidateBatch { class, batch, job, .. } = candidate;
@@ -27,7 +27,7 @@ impl Placer<'_> {
             // Machines of one kind differ by some megabytes, which must not outweigh their loads.
             let memory_bytes = (worker.capacity.memory_bytes >> 30).max(1) << 30;
             let share_bytes = memory_bytes / (self.driver_count(worker) + 1);
-            (!worker.makes_saves, worker.is_spot(), relocates, Reverse(share_bytes), worker.load())
+            (worker.is_spot(), relocates, Reverse(share_bytes), worker.load())
         })?;
         self.assignment(class, batch, worker)
     }

@@ -54,8 +54,7 @@ impl Workers {
         id: AttemptId,
         attempt: &Attempt,
     ) -> Option<Preparation> {
-        let exact = self.get(&attempt.worker)?.preparations.get(&id).copied();
-        exact.or_else(|| self.is_starting(id, attempt).then_some(Preparation::FetchingOrStarting))
+        self.get(&attempt.worker)?.preparations.get(&id).copied()
     }
 
     pub(super) fn forget_starting(&mut self, id: WorkerId) {

@@ -99,9 +99,7 @@ impl Dispatcher {
                         Measurement::Files(files) => {
                             self.workers.update(id, |worker| worker.file_mode = Some(files));
                         }
-                        Measurement::MakesSaves => {
-                            self.workers.update(id, |worker| worker.makes_saves = true);
-                        }
+                        Measurement::MakesSaves => {}
                         Measurement::Slots(slots) => {
                             self.workers
                                 .update_capabilities(id, |it| it.capacity.cpus = slots.max(1));

@@ -98,7 +98,6 @@ fn rig_in(dir: TempDir) -> Rig {
         let attach_message = None;
         let attached_term = None;
         let link = ConnectedClient {
-            version: PATCH_VERSION,
             owner,
             scope: None,
             outgoing,
@@ -439,21 +438,12 @@ async fn rebuilt_program_is_patched_against_an_earlier_build_unless_that_is_dama
         rig.shell.request_program(FIRST, program(&bytes));
         rig.shell.enable_upload_compression(FIRST, id_of(&bytes), &[id_of(b"unknown here"), base]);
         let asked = rig.give(&bytes).await;
-        let bases = [Piece::Patch { chunk: 9, base }, Piece::Compressed { chunk: 9, base: None }];
+        let bases =
+            [Piece::Patch { chunk: 9, base }, Piece::Compressed { chunk: 9, retired: None }];
         assert_eq!(asked[1..], bases[..=usize::from(is_damaged)]);
         rig.shell.serve_program(WORKER, id_of(&bytes), Piece::Chunk(9));
         assert!(rig.served().await.unwrap() == bytes[9 * CHUNK..]);
     }
-}
-
-#[tokio::test]
-async fn client_of_the_last_release_is_not_asked_for_patches() {
-    let (mut rig, base) = with_large_program().await;
-    rig.shell.links.clients.get_mut(&FIRST).unwrap().version = PATCH_VERSION - 1;
-    let bytes = noisy_chunks();
-    rig.shell.request_program(FIRST, program(&bytes));
-    rig.shell.enable_upload_compression(FIRST, id_of(&bytes), &[base]);
-    assert_eq!(rig.give(&bytes).await[1..], [Piece::Compressed { chunk: 9, base: Some(base) }]);
 }
 
 #[tokio::test]
