@@ -10,7 +10,7 @@
 //! | `surroundings`, `guard`, `stop` | build its command, and end its processes |
 //! | `uplink`, `reporter` | talk to the leader, and send it the output |
 //! | `schedule`, `quiet` | decide when files are saved, and when checkpoints are whole |
-//! | `saver` | makes each save, and has the job keep it |
+//! | `saver`, `warnings` | make each save, and say what it lacks |
 //! | `copies`, `packs`, `worker_store` | copy the files that have changed into blobs |
 //! | `restore` | gives a new start its checkpoints |
 //! | `leftovers` | finds what cannot come back |
@@ -28,6 +28,7 @@ mod schedule;
 mod stop;
 mod surroundings;
 mod uplink;
+mod warnings;
 mod worker_store;
 
 use std::ffi::OsString;
@@ -54,6 +55,7 @@ use tokio::runtime::Builder;
 
 use crate::exit;
 use crate::tools::{self, CommandVariables};
+use attempt::Attempt;
 use reporter::Reporter;
 pub(super) use saver::SaveSettings;
 use uplink::Uplink;
@@ -170,16 +172,14 @@ fn supervise(launch: &Launch) -> anyhow::Result<()> {
         };
         format!("the program starts again, because {why}")
     });
-    if let Ok(settings) = std::env::var(ALLHANDS_DRIVER_SAVES) {
-        let settings = codec::decode(&hex::decode(&settings).context("the job is damaged")?)?;
-        let warnings_file = scratch.path().join("warnings");
-        command.env(ALLHANDS_DRIVER_WARNINGS, &warnings_file);
-        let saves = (settings, Uplink::new(&runtime, &client));
-        attempt::run_with_saves(&mut command, &mut reporter, saves, (restart, warnings_file))?;
-    } else {
-        restart.inspect(|notice| reporter.notice(notice));
-        attempt::run_without_saves(&mut command, &mut reporter)?;
-    }
+    let settings = match std::env::var(ALLHANDS_DRIVER_SAVES) {
+        Ok(settings) => codec::decode(&hex::decode(&settings).context("the job is damaged")?)?,
+        Err(_) => SaveSettings::OF_EARLIER_JOB,
+    };
+    let warnings_file = scratch.path().join("warnings");
+    command.env(ALLHANDS_DRIVER_WARNINGS, &warnings_file);
+    let saver_uplink = Uplink::new(&runtime, &client);
+    Attempt { command, settings, saver_uplink, restart, warnings_file }.run(&mut reporter)?;
     runtime.block_on(client.close());
     Ok(())
 }

@@ -24,6 +24,7 @@ use super::restore::{Restored, restore};
 use super::saver::{SaveSettings, Saver};
 use super::stop::Stopper;
 use super::uplink::Uplink;
+use super::warnings::Warnings;
 use super::worker_store::WorkerStore;
 use crate::orphans;
 
@@ -32,87 +33,124 @@ const CANNOT_START: u8 = 127;
 
 const ORDERS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs the program of a job that 0.1.4 has made, whose files are the outputs of its task.
-pub(super) fn run_without_saves(
-    command: &mut Command,
-    reporter: &mut Reporter<'_>,
-) -> anyhow::Result<()> {
-    reporter.flush()?;
-    let (end, notices) = run_to_end(command, reporter, &Leftovers::find(), |_| Ok(None))?;
-    reporter.finish(&notices)?;
-    reporter.uplink.send(DriverReport::Exited(end.status)).map(drop)
+pub(super) struct Attempt<'a> {
+    pub(super) command: Command,
+    pub(super) settings: SaveSettings,
+    /// Serves the thread that saves, so that output does not wait for it.
+    pub(super) saver_uplink: Uplink<'a>,
+    /// What to tell the user if an earlier attempt has started the program.
+    pub(super) restart: Option<String>,
+    /// The file in which the program's session notes its warnings.
+    pub(super) warnings_file: PathBuf,
 }
 
-/// `saver_uplink` serves the thread that saves, so that output does not wait for it.
-pub(super) fn run_with_saves(
-    command: &mut Command,
-    reporter: &mut Reporter<'_>,
-    (settings, saver_uplink): (SaveSettings, Uplink<'_>),
-    (restart, warnings_file): (Option<String>, PathBuf),
-) -> anyhow::Result<()> {
-    let task = interpreter::owning_task().map_err(|error| anyhow!("{error}"))?;
-    let root = workspace_root();
-    let orders = reporter.uplink.report(SaveReport::Listening)?;
-    let leftovers = Leftovers::find();
-    let restored = restore(&orders, root.as_deref());
-    let tell = |error: &anyhow::Error| _ = reporter.finish(&[chain(&**error)]);
-    let Restored { end, checkpoints, packs, notices } = restored.inspect_err(tell)?;
-    let end = if let Some(end) = end {
-        end
-    } else {
-        restart.iter().chain(&notices).for_each(|notice| reporter.notice(notice));
+/// How a program has ended, and what to say about that.
+struct Finished {
+    end: ProgramEnd,
+    notices: Vec<String>,
+}
+
+impl Attempt<'_> {
+    /// Returns when the leader has committed the program's end.
+    pub(super) fn run(self, reporter: &mut Reporter<'_>) -> anyhow::Result<()> {
+        let orders = reporter.uplink.report(SaveReport::Listening)?;
+
+        // This comes before the checkpoints are restored, whose links are the program's too.
+        let leftovers = Leftovers::find();
+        let restored = restore(&orders, workspace_root().as_deref())
+            .inspect_err(|error| _ = reporter.finish(&[chain(&**error)]))?;
+
+        let Finished { end, notices } = match restored.end {
+            // An earlier attempt has made the last save, and was lost before it could say so.
+            Some(end) => Finished { end, notices: Vec::new() },
+            None => self.run_and_save(restored, &leftovers, reporter)?,
+        };
+        reporter.finish(&notices)?;
+
+        // The files are in the last save. As outputs of the call, they would be stored twice.
+        workspace::driver::send_no_outputs();
+        reporter.uplink.send(DriverReport::Exited(end.status))?;
+        reporter.uplink.report(SaveReport::Ended(end)).map(drop)
+    }
+
+    fn run_and_save(
+        self,
+        restored: Restored,
+        leftovers: &Leftovers,
+        reporter: &mut Reporter<'_>,
+    ) -> anyhow::Result<Finished> {
+        let Self { mut command, settings, saver_uplink, restart, warnings_file } = self;
+
+        // Even an empty printout tells the next attempt that this one has started the program.
+        for notice in restart.iter().chain(&restored.notices) {
+            reporter.notice(notice);
+        }
         reporter.flush()?;
-        let packs = Packs::new(WorkerStore::new(task), packs);
-        let copies = Copies::new(root.clone().unwrap_or_default(), packs, checkpoints);
-        let (notify, warnings) = channel();
-        let mut saver = Saver::new(saver_uplink, settings, (root, copies), warnings_file, notify);
-        let (end, mut notices) = thread::scope(|scope| {
+
+        let task = interpreter::owning_task().map_err(|error| anyhow!("{error}"))?;
+        let root = workspace_root();
+        let packs = Packs::new(WorkerStore::new(task), restored.packs);
+        let copies = Copies::new(root.clone().unwrap_or_default(), packs, restored.checkpoints);
+        let (notify, warned) = channel();
+        let warnings = Warnings::new(warnings_file, notify);
+        let mut saver = Saver::new(saver_uplink, settings, root, copies, warnings);
+
+        let Finished { end, mut notices } = thread::scope(|scope| {
+            // The thread ends when `pass_on` is dropped, at the end of this closure.
             let (pass_on, all_orders) = channel();
             let saver = &mut saver;
-            let serve = move || unobserved(|| saver.serve(&all_orders));
-            let thread = thread::Builder::new().name("allhands-saves".into());
-            thread.spawn_scoped(scope, serve).context("cannot start the thread that saves")?;
+            thread::Builder::new()
+                .name("allhands-saves".into())
+                .spawn_scoped(scope, move || unobserved(|| saver.serve(&all_orders)))
+                .context("cannot start the thread that saves")?;
+
             let mut asked_at = Instant::now();
-            run_to_end(command, reporter, &leftovers, |reporter| {
-                warnings.try_iter().for_each(|warning: String| reporter.notice(&warning));
+            let poll = |reporter: &mut Reporter<'_>| {
+                for warning in warned.try_iter() {
+                    reporter.notice(&warning);
+                }
                 if asked_at.elapsed() < ORDERS_INTERVAL {
                     return Ok(None);
                 }
+
                 let orders = reporter.uplink.report(SaveReport::Listening)?;
                 asked_at = Instant::now();
                 _ = pass_on.send(orders.clone());
                 Ok(Some(orders))
-            })
-            // Saving must not hold up the end of an attempt that the cluster has given up.
-            .inspect_err(super::fail)
+            };
+
+            // Saving must not hold up the end of an attempt that the cluster has given up, so an
+            // error ends the process before the scope waits for the thread.
+            run_to_end(&mut command, reporter, leftovers, poll).inspect_err(super::fail)
         })?;
+
         let end = saver.finish(end)?;
-        notices.extend(warnings.try_iter());
-        reporter.finish(&notices)?;
-        end
-    };
-    workspace::driver::send_no_outputs();
-    reporter.uplink.send(DriverReport::Exited(end.status))?;
-    reporter.uplink.report(SaveReport::Ended(end)).map(drop)
+        notices.extend(warned.try_iter());
+        Ok(Finished { end, notices })
+    }
 }
 
-/// Returns how the program has ended, and what to say about that. `poll` may have new orders.
+/// Starts the program, and forwards its output until it ends. `poll` may have new orders.
 fn run_to_end(
     command: &mut Command,
     reporter: &mut Reporter<'_>,
     leftovers: &Leftovers,
     mut poll: impl FnMut(&mut Reporter<'_>) -> anyhow::Result<Option<Orders>>,
-) -> anyhow::Result<(ProgramEnd, Vec<String>)> {
+) -> anyhow::Result<Finished> {
+    // Our own processes must not get the signals that are meant for the program's.
     let mut helpers = orphans::descendants();
     let (child, guard) = match Guard::spawn(command) {
         Ok(spawned) => spawned,
         Err(error) => {
             let name = command.get_program().display();
-            let end = ProgramEnd { status: CANNOT_START, signal: None, failure: None };
-            return Ok((end, vec![format!("cannot start {name} on the worker: {error}")]));
+            return Ok(Finished {
+                end: ProgramEnd { status: CANNOT_START, signal: None, failure: None },
+                notices: vec![format!("cannot start {name} on the worker: {error}")],
+            });
         }
     };
     helpers.push(guard.process());
+
     let mut stopper = Stopper::new(helpers);
     let status = reporter.forward_output(child, &guard, |reporter| {
         if let Some(grace_ms) = poll(reporter)?.and_then(|orders| orders.grace_ms)
@@ -122,15 +160,22 @@ fn run_to_end(
         }
         Ok(stopper.enforce())
     })?;
+
+    // This ends what the program has left running, which could still change its files.
     drop(guard);
+
     let signal = status.signal();
-    let death = match stopper.has_killed {
-        true => Some("the program was killed, because its job was cancelled".into()),
-        false => signal.map(describe_death),
-    };
+    let mut notices = Vec::new();
+    if stopper.has_killed {
+        notices.push("the program was killed, because its job was cancelled".into());
+    } else if let Some(signal) = signal {
+        notices.push(describe_death(signal));
+    }
+    notices.extend(leftovers.clear_new());
+
     let status = status.code().or_else(|| Some(128 + signal?)).map_or(1, |code| code as u8);
-    let end = ProgramEnd { status, signal: signal.map(|it| it as u8), failure: None };
-    Ok((end, death.into_iter().chain(leftovers.clear_new()).collect()))
+    let end = ProgramEnd { status, signal: signal.map(|signal| signal as u8), failure: None };
+    Ok(Finished { end, notices })
 }
 
 fn describe_death(signal: i32) -> String {

@@ -47,8 +47,22 @@ impl ChangeMark {
     }
 }
 
-/// Each copy comes with the change mark under which it need not be read again.
-type FileSet = BTreeMap<PathBuf, (SavedFile, Option<ChangeMark>)>;
+#[derive(Debug, Clone)]
+struct FileCopy {
+    file: SavedFile,
+    /// While the file has this mark, it need not be read again.
+    change_mark: Option<ChangeMark>,
+}
+
+type FileSet = BTreeMap<PathBuf, FileCopy>;
+
+/// What has become of one changed path.
+enum Copied {
+    Done(FileCopy),
+    /// Nothing is there, and the user's folder needs no change for that.
+    Absent,
+    Omitted(Obstacle),
+}
 
 /// A file that a save lacks.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,8 +70,32 @@ pub(super) struct Omission {
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
     pub(super) is_stray: bool,
-    /// `None` if it does not fit.
-    pub(super) error: Option<String>,
+    pub(super) obstacle: Obstacle,
+}
+
+/// Why a file was not copied.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    NoRoom,
+    Unreadable(String),
+}
+
+/// What has become of the checkpoints. The earlier copies stay unless they were replaced.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum CheckpointCopy {
+    Replaced,
+    /// They have changed while they were copied.
+    Torn,
+    Incomplete(Vec<Omission>),
+}
+
+/// The blobs of a save, in this worker's store.
+#[derive(Debug)]
+pub(super) struct StoredSave {
+    pub(super) index: BlobRef,
+    pub(super) packs: Vec<BlobRef>,
+    /// The files that are missing or older.
+    pub(super) omissions: Vec<Omission>,
 }
 
 /// What one round of copying works on.
@@ -87,40 +125,43 @@ impl<S: Store> Copies<S> {
         packs: Packs<S>,
         restored: Option<(Checkpoints, Vec<SavedFile>)>,
     ) -> Self {
-        let unmarked = |file: SavedFile| (file.path.clone(), (file, None));
-        let checkpoints = restored.map(|(it, all)| (it, all.into_iter().map(unmarked).collect()));
+        let unmarked = |file: SavedFile| (file.path.clone(), FileCopy { file, change_mark: None });
+        let checkpoints =
+            restored.map(|(head, all)| (head, all.into_iter().map(unmarked).collect()));
         let (files, pages) = Default::default();
         Self { root, saved_until: Some(packs.first_mark()), packs, files, checkpoints, pages }
     }
 
     /// Replaces the checkpoints by the paths of `round`, unless they have changed meanwhile, which
-    /// `is_unchanged` tells. Returns whether they were replaced, or else the files that are
-    /// missing.
+    /// `is_unchanged` tells.
     pub(super) fn copy_checkpoints(
         &mut self,
         checkpoints: Checkpoints,
         round: Round<'_>,
         is_unchanged: impl FnOnce() -> bool,
-    ) -> io::Result<Result<bool, Vec<Omission>>> {
+    ) -> io::Result<CheckpointCopy> {
         let mark = self.packs.seal()?;
-        let copied = self.copy_all(round).map(|(files, omissions)| match is_unchanged() {
-            false => Ok(false),
-            true if !omissions.is_empty() => Err(omissions),
-            true => {
-                self.checkpoints = Some((checkpoints, files));
-                Ok(true)
+        let unusable = match self.copy_all(round) {
+            Ok(_) if !is_unchanged() => Ok(CheckpointCopy::Torn),
+            Ok((_, omissions)) if !omissions.is_empty() => {
+                Ok(CheckpointCopy::Incomplete(omissions))
             }
-        });
-        if !matches!(copied, Ok(Ok(true))) {
-            self.packs.return_to(mark);
-        }
-        copied
+            Ok((files, _)) => {
+                self.checkpoints = Some((checkpoints, files));
+                return Ok(CheckpointCopy::Replaced);
+            }
+            Err(error) => Err(error),
+        };
+
+        // What was copied would take room until the next save.
+        self.packs.return_to(mark);
+        unusable
     }
 
     /// The size of the copied checkpoints, if there are any.
     pub(super) fn checkpoint_bytes(&self) -> Option<u64> {
         let files = self.checkpoints.as_ref()?.1.values();
-        Some(files.flat_map(|(file, _)| &file.contents).map(|extent| extent.bytes).sum())
+        Some(files.flat_map(|copy| &copy.file.contents).map(|extent| extent.bytes).sum())
     }
 
     pub(super) fn drop_checkpoints(&mut self) {
@@ -130,18 +171,17 @@ impl<S: Store> Copies<S> {
     /// Has all files read again, since a write through a memory map need not change a file's time.
     pub(super) fn prepare_last_save(&mut self) {
         let checkpoints = self.checkpoints.iter_mut().flat_map(|(_, files)| files.values_mut());
-        checkpoints.for_each(|(_, change_mark)| *change_mark = None);
+        checkpoints.for_each(|copy| copy.change_mark = None);
         self.files.clear();
         self.saved_until = None;
     }
 
-    /// Copies as many paths of `round` as fit, and completes and stores `index`. Returns that blob,
-    /// the packs, and the files that are missing or older.
+    /// Copies as many paths of `round` as fit, and completes and stores `index`.
     pub(super) fn save(
         &mut self,
         mut round: Round<'_>,
         mut index: impl FnMut(&[Omission]) -> Index,
-    ) -> io::Result<(BlobRef, Vec<BlobRef>, Vec<Omission>)> {
+    ) -> io::Result<StoredSave> {
         let (mut blob, omissions) = loop {
             let mark = self.packs.seal()?;
             let stored = self.copy_all(round).and_then(|(files, omissions)| {
@@ -151,6 +191,7 @@ impl<S: Store> Copies<S> {
                 Ok(stored) => break stored,
                 Err(error) => error,
             };
+
             let written = self.packs.bytes_since(mark);
             self.packs.return_to(mark);
             if !is_full(&error) || round.budget == 0 {
@@ -159,11 +200,12 @@ impl<S: Store> Copies<S> {
             // Only the failure tells how much the store and its disk take.
             round.budget = (round.budget.min(written) / 8 * 7).saturating_sub(BLOCK_BYTES);
         };
+
         let mut packs = self.packs.sealed.clone();
         if let Some(compacted) = self.compact(|| index(&omissions))? {
             (blob, packs) = (compacted, self.packs.sealed.clone());
         }
-        Ok((blob, packs.into_values().collect(), omissions))
+        Ok(StoredSave { index: blob, packs: packs.into_values().collect(), omissions })
     }
 
     /// Frees the packs that this save has left mostly unused, and returns the index after that. It
@@ -176,7 +218,7 @@ impl<S: Store> Copies<S> {
         if let Some(moved) = moved.ok().filter(|moved| !moved.is_empty()) {
             let checkpoints = self.checkpoints.iter_mut().flat_map(|(_, files)| files.values_mut());
             let files = self.files.values_mut().chain(checkpoints);
-            for extent in files.flat_map(|(file, _)| &mut file.contents) {
+            for extent in files.flat_map(|copy| &mut copy.file.contents) {
                 *extent = moved.get(extent).copied().unwrap_or(*extent);
             }
             mark = self.packs.seal()?;
@@ -191,7 +233,7 @@ impl<S: Store> Copies<S> {
 
     fn live(&self, files: &FileSet, pages: &[Extent]) -> BTreeSet<Extent> {
         let checkpoints = self.checkpoints.iter().flat_map(|(_, files)| files.values());
-        let contents = files.values().chain(checkpoints).flat_map(|(file, _)| &file.contents);
+        let contents = files.values().chain(checkpoints).flat_map(|copy| &copy.file.contents);
         contents.chain(pages).copied().collect()
     }
 
@@ -222,80 +264,108 @@ impl<S: Store> Copies<S> {
         let Round { changed, open, mut budget } = round;
         let size = |changed: &ChangedPath| changed.stat.as_ref().map_or(0, Metadata::len);
         let mut changed: Vec<_> = changed.iter().collect();
-        changed.sort_by_key(|it| (it.is_stray, size(it)));
-        let (mut files, mut omissions) = (FileSet::new(), Vec::new());
-        for changed @ ChangedPath { path, is_stray, .. } in changed {
-            let error = match self.copy(changed, open, &mut budget)? {
-                Ok(copy) => {
-                    files.extend(copy.map(|copy| (path.clone(), copy)));
-                    continue;
+        changed.sort_by_key(|changed| (changed.is_stray, size(changed)));
+
+        let mut files = FileSet::new();
+        let mut omissions = Vec::new();
+        for changed in changed {
+            let path = changed.path.clone();
+            match self.copy(changed, open, &mut budget)? {
+                Copied::Done(copy) => _ = files.insert(path, copy),
+                Copied::Absent => {}
+                Copied::Omitted(obstacle) => {
+                    // An older version is better than none.
+                    if let Some(older) = self.files.get(&path) {
+                        files.insert(path.clone(), older.clone());
+                    }
+                    let is_stray = changed.is_stray;
+                    omissions.push(Omission { path, bytes: size(changed), is_stray, obstacle });
                 }
-                Err(error) => error,
-            };
-            files.extend(self.files.get(path).map(|older| (path.clone(), older.clone())));
-            let (path, bytes, is_stray) = (path.clone(), size(changed), *is_stray);
-            omissions.push(Omission { path, bytes, is_stray, error });
+            }
         }
+
         self.packs.seal()?;
         Ok((files, omissions))
     }
 
-    /// The outer error is the store's, and the inner one that of an [`Omission`].
-    #[expect(clippy::type_complexity, reason = "only the loop above reads it")]
+    /// Fails only if the store does.
     fn copy(
         &mut self,
         changed: &ChangedPath,
         open: &OpenFiles,
         budget: &mut u64,
-    ) -> io::Result<Result<Option<(SavedFile, Option<ChangeMark>)>, Option<String>>> {
+    ) -> io::Result<Copied> {
         let &ChangedPath { ref path, ref stat, attributes, seen_at, .. } = changed;
-        let saved =
-            |change, contents| SavedFile { path: path.clone(), change, attributes, contents };
-        let Some(stat) = stat.as_ref().filter(|stat| stat.is_file()) else {
-            let change =
-                if stat.is_some() { Some(Change::Directory) } else { seen_at.map(Change::Removal) };
-            return Ok(Ok(change.map(|change| (saved(change, Vec::new()), None))));
+        let done = |change, contents, change_mark| {
+            let file = SavedFile { path: path.clone(), change, attributes, contents };
+            Ok(Copied::Done(FileCopy { file, change_mark }))
         };
-        let change_mark = Some(ChangeMark::of(stat)).filter(|change_mark| {
-            change_mark.is_settled() && !open.contains(&(stat.dev(), stat.ino()))
-        });
-        let sets = [&self.files].into_iter().chain(self.checkpoints.iter().map(|(_, it)| it));
-        let mut earlier = sets.filter_map(|files| files.get(path));
-        if let Some((copy, _)) = earlier.find(|(_, its)| its.is_some() && *its == change_mark) {
-            return Ok(Ok(Some((saved(copy.change, copy.contents.clone()), change_mark))));
+
+        let stat = match (stat, seen_at) {
+            (Some(stat), _) if stat.is_file() => stat,
+            (Some(_), _) => return done(Change::Directory, Vec::new(), None),
+            (None, Some(seen_at)) => return done(Change::Removal(seen_at), Vec::new(), None),
+            (None, None) => return Ok(Copied::Absent),
+        };
+
+        // A file that is open, or very young, can change and still keep its mark.
+        let is_open = open.contains(&(stat.dev(), stat.ino()));
+        let change_mark = Some(ChangeMark::of(stat)).filter(|mark| mark.is_settled() && !is_open);
+        if let Some(earlier) = change_mark.and_then(|mark| self.unchanged_copy(path, mark)) {
+            return done(earlier.change, earlier.contents.clone(), change_mark);
         }
-        let file = match open_file(&under_root(&self.root, path)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Ok(None)),
-            Err(error) => return Ok(Err(Some(error.to_string()))),
-            Ok(file) => file,
+
+        let unreadable =
+            |error: io::Error| Copied::Omitted(Obstacle::Unreadable(error.to_string()));
+        let mut rest = match open_file(&under_root(&self.root, path)) {
+            Ok(file) => file.take(stat.len()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Copied::Absent),
+            Err(error) => return Ok(unreadable(error)),
         };
+
         // A part of a file is of no use, so it must not share a pack with others.
-        let mark = (stat.len() > *budget).then(|| self.packs.seal()).transpose()?;
-        let mut rest = file.take(stat.len());
-        let (mut hasher, mut contents, mut block) = (blake3::Hasher::new(), Vec::new(), Vec::new());
+        let mark = if stat.len() > *budget { Some(self.packs.seal()?) } else { None };
+        let mut hasher = blake3::Hasher::new();
+        let mut contents = Vec::new();
+        let mut block = Vec::new();
         loop {
             block.clear();
             match rest.by_ref().take(BLOCK_BYTES).read_to_end(&mut block) {
                 Ok(0) => break,
                 Ok(_) => hasher.update(&block),
-                Err(error) => return Ok(Err(Some(error.to_string()))),
+                Err(error) => return Ok(unreadable(error)),
             };
+
             let Some(extent) = self.packs.add(&block, budget)? else {
-                mark.inspect(|mark| self.packs.return_to(*mark));
-                return Ok(Err(None));
+                if let Some(mark) = mark {
+                    self.packs.return_to(mark);
+                }
+                return Ok(Copied::Omitted(Obstacle::NoRoom));
             };
             contents.push(extent);
         }
-        let (bytes, digest) = (hasher.count(), truncate_hash(hasher.finalize()));
-        let info = OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 };
+
+        let info = OutputFileInfo {
+            bytes: hasher.count(),
+            digest: truncate_hash(hasher.finalize()),
+            is_executable: stat.mode() & 0o100 != 0,
+        };
         let change = Change::File { contents: info, is_private: stat.mode() & 0o077 == 0, seen_at };
-        Ok(Ok(Some((saved(change, contents), change_mark))))
+        done(change, contents, change_mark)
+    }
+
+    /// The copy that was made when the file at `path` had this mark.
+    fn unchanged_copy(&self, path: &Path, mark: ChangeMark) -> Option<&SavedFile> {
+        let checkpoints = self.checkpoints.iter().map(|(_, files)| files);
+        let mut copies =
+            [&self.files].into_iter().chain(checkpoints).filter_map(|set| set.get(path));
+        copies.find(|copy| copy.change_mark == Some(mark)).map(|copy| &copy.file)
     }
 }
 
 fn store_pages<S: Store>(packs: &mut Packs<S>, files: &FileSet) -> io::Result<Vec<Extent>> {
     let mut budget = u64::MAX;
-    let pages = encode_pages(files.values().map(|(file, _)| file))?;
+    let pages = encode_pages(files.values().map(|copy| &copy.file))?;
     pages.iter().filter_map(|page| packs.add(page, &mut budget).transpose()).collect()
 }
 

@@ -113,7 +113,8 @@ impl<'a> Reporter<'a> {
         Ok(())
     }
 
-    /// Sends the last printout, in which `collect` finds `notices`.
+    /// Sends the attempt's last printout, which `collect` repeats. It has only `notices`, since
+    /// [`Self::forward_output`] has sent all that the program has printed.
     pub(super) fn finish(&mut self, notices: &[String]) -> anyhow::Result<()> {
         notices.iter().for_each(|notice| self.notice(notice));
         self.flush()

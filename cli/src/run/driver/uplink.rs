@@ -1,13 +1,15 @@
 //! A driver's link to the leader.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use allhands_common::blob::BlobRef;
 use allhands_common::net::host_port;
 use allhands_common::net::identity::Identity;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::driver::DriverReport;
-use allhands_common::wire::saves::{Orders, SaveReport};
+use allhands_common::wire::saves::{Orders, Save, SaveReport};
+use anyhow::ensure;
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
@@ -16,6 +18,21 @@ use crate::operator::{AdminClient, AdminError};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The pause between two questions for the copies of a save grows from the first to the second.
+const POLL_DELAY_MIN: Duration = Duration::from_millis(5);
+const POLL_DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// How long a save may be without any worker that keeps it, as after a change of the leader.
+const UNKEPT_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Who has the blobs of a save that its job keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kept {
+    OnMachines(u8),
+    /// The job had this very save already, so the leader has counted nothing.
+    AsBefore,
+}
 
 pub(super) struct Uplink<'a> {
     runtime: &'a Runtime,
@@ -63,6 +80,29 @@ impl<'a> Uplink<'a> {
     pub(super) fn poll_after(&mut self, delay: Duration) -> anyhow::Result<Orders> {
         self.runtime.block_on(async { sleep(delay).await });
         self.report(SaveReport::Listening)
+    }
+
+    /// Has the job keep `save` and its `packs`, in place of the save before.
+    pub(super) fn keep(&mut self, save: Save, packs: Vec<BlobRef>) -> anyhow::Result<Kept> {
+        let mut orders = self.report(SaveReport::Offer { save, packs })?;
+
+        // Confirming releases the save before, so it waits until other workers have fetched this
+        // one. Otherwise the loss of this worker would lose both.
+        let mut delay = POLL_DELAY_MIN;
+        let mut kept_at = Instant::now();
+        let kept = loop {
+            match orders.copies {
+                Some(machines @ 1..) => break Kept::OnMachines(machines),
+                _ if orders.save == Some(save) => break Kept::AsBefore,
+                Some(0) => ensure!(kept_at.elapsed() < UNKEPT_TIME_MAX, "no worker can keep them"),
+                None => kept_at = Instant::now(),
+            }
+            orders = self.poll_after(delay)?;
+            delay = POLL_DELAY_MAX.min(delay * 3 / 2);
+        };
+
+        self.report(SaveReport::Confirm(save))?;
+        Ok(kept)
     }
 
     async fn try_send(&mut self, request: AdminRequest) -> anyhow::Result<AdminResponse> {

@@ -111,12 +111,16 @@ impl Program {
         let round = Round { changed: &self.changed(), open: &OpenFiles::new(), budget: u64::MAX };
         let (pages, layout) = Default::default();
         let checkpoints = Checkpoints { as_of: ClusterTime(0), pages, layout };
-        matches!(self.copies.copy_checkpoints(checkpoints, round, || is_unchanged), Ok(Ok(true)))
+        matches!(
+            self.copies.copy_checkpoints(checkpoints, round, || is_unchanged),
+            Ok(CheckpointCopy::Replaced)
+        )
     }
 
     fn save(&mut self, budget: u64) -> Option<Saved> {
         let round = Round { changed: &self.changed(), open: &OpenFiles::new(), budget };
-        let (blob, mut kept, omissions) = self.copies.save(round, |_| Index::default()).ok()?;
+        let StoredSave { index: blob, packs: mut kept, omissions } =
+            self.copies.save(round, |_| Index::default()).ok()?;
         let index: Index = codec::decode_snapshot(&self.memory.borrow().blobs[&blob.id]).unwrap();
         assert!(index.packs.values().eq(&kept), "the job should keep just the packs of the index");
         kept.push(blob);
