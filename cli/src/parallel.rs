@@ -116,7 +116,10 @@ fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> 
     let feed = Feed::start(commands, done)?;
     let mut batches = Batches::new(args, cluster, limit, needs, total);
     let ended = run_commands(feed, &mut batches, &mut report, &is_interrupted);
-    if batches.cancel() && args.remote_cluster().is_none() {
+
+    let has_unfinished = !batches.is_idle();
+    batches.cancel();
+    if has_unfinished && args.remote_cluster().is_none() {
         task::wait_for_cancelled_commands();
     }
     // What has finished is printed and logged, whatever has stopped the rest.

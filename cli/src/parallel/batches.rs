@@ -221,9 +221,10 @@ impl Batches {
         }
     }
 
-    /// Cancels the commands that have not ended. Returns whether there were any.
-    pub(super) fn cancel(self) -> bool {
-        !self.is_idle()
+    /// Cancels the commands that have not ended, and leaves the cluster.
+    pub(super) fn cancel(self) {
+        // A run cancels its tasks when it is dropped.
+        drop(self);
     }
 
     pub(super) fn is_idle(&self) -> bool {
