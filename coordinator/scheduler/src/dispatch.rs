@@ -229,7 +229,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         self.records.now = self.timers.cluster_time_us(now);
-        if state.supports_lineage() {
+        if state.features().lineage {
             self.blobs.allow_rescues(self.config.rescued_bytes_max);
         }
         let before = out.len();

@@ -33,7 +33,8 @@ pub use effect::Effect;
 pub use event::Event;
 pub use state::{
     ArgumentSegment, Batch, Batches, CallArray, CallKey, Collection, Detached, Driver, Fault,
-    FaultKind, Job, JobBlob, JobBlobs, LargeValue, LazyBox, Links, OutcomeLocation, OutcomeSegment,
-    Parent, Progress, Session, SnapshotError, StartedRange, State, StopReason, Supervision,
-    TaskStatus, TrackedValue, Trust, TryCounts, ValueData, ValueLocation, WorkerRecord,
+    FaultKind, Features, Job, JobBlob, JobBlobs, LargeValue, LazyBox, Links, OutcomeLocation,
+    OutcomeSegment, Parent, Progress, Session, SnapshotError, StartedRange, State, StopReason,
+    Supervision, TaskStatus, TrackedValue, Trust, TryCounts, ValueData, ValueLocation,
+    WorkerRecord,
 };

@@ -13,6 +13,7 @@ mod detached;
 mod drivers;
 mod ended_calls;
 mod equal_calls;
+mod features;
 mod invariants;
 mod job_blobs;
 mod large_values;
@@ -38,7 +39,6 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheLimits;
 use allhands_common::failure::Failed;
-use allhands_common::frame::RESIDENT_VALUES_VERSION;
 use allhands_common::id::{
     BatchId, BootId, JobId, LogIndex, RequestId, SegmentId, SessionId, TaskId, WorkerId,
 };
@@ -56,6 +56,7 @@ pub use batches::Batches;
 pub use detached::Detached;
 pub use drivers::Driver;
 pub use equal_calls::CallKey;
+pub use features::Features;
 pub use job_blobs::{JobBlob, JobBlobs};
 pub(crate) use large_values::large_values;
 pub use large_values::{LargeValue, ValueLocation};
@@ -112,12 +113,11 @@ pub struct State {
     pub protocol: u16,
     /// Task counts per job, for the history.
     summaries: Summaries,
-    /// The large results that are stored outside their segments. `None` while the cluster's
-    /// protocol is too old for them. A snapshot stores this table after the other fields.
+    /// The large results that are stored outside their segments. `None` without
+    /// [`Features::resident_values`]. A snapshot stores the fields from here to `supervisions` after
+    /// the others.
     #[serde(skip)]
     value_table: Option<ValueTable>,
-    /// A snapshot stores this field and the next three after `value_table`, once the cluster's
-    /// protocol [supports](Self::supports_lineage) them.
     #[serde(skip)]
     lineage: Lineage,
     #[serde(skip)]
@@ -128,15 +128,13 @@ pub struct State {
     /// The blobs that the coordinators store because all their workers have drained.
     #[serde(skip)]
     pub rescued_blobs: BTreeSet<BlobRef>,
-    /// A snapshot stores this field next, once the protocol [supports](Self::supports_drivers) it.
     #[serde(skip)]
     drivers: Drivers,
-    /// A snapshot stores this field last, once the protocol [supports](Self::supports_saves) it.
     #[serde(skip)]
     supervisions: BTreeMap<JobId, Supervision>,
-    /// Set in an embedded cluster, whose state need not agree with that of an earlier release.
+    /// In a replicated state, they follow from `protocol`.
     #[serde(skip)]
-    pub is_unreplicated: bool,
+    features: Features,
     /// Batches that may have become removable. Checked at the end of each command.
     #[serde(skip)]
     removal_candidates: Vec<BatchId>,
@@ -451,12 +449,7 @@ impl State {
                 }
             }
             Command::Trust(change) => self.change_trust(change, out),
-            Command::RaiseProtocol { protocol } => {
-                if self.protocol < RESIDENT_VALUES_VERSION && protocol >= RESIDENT_VALUES_VERSION {
-                    self.start_tracking_values();
-                }
-                self.protocol = self.protocol.max(protocol);
-            }
+            Command::RaiseProtocol { protocol } => self.raise_protocol(protocol),
             Command::StoreValue(value) => self.store_value(&value, out),
             Command::DropValues { batch, tasks } => self.drop_values(batch, &tasks, out),
             Command::Clock { clock_ms } => self.set_clock(clock_ms),

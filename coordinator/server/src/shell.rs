@@ -597,9 +597,9 @@ impl Shell {
         extent_of: &dyn Fn(&[u8]) -> Option<Extent>,
     ) -> Result<Vec<Effect>, AppendError> {
         let mut effects = Vec::new();
-        let protocol = self.state.protocol;
+        let features = self.state.features();
         self.state.apply(index, entry, &mut effects);
-        if self.state.protocol != protocol {
+        if self.state.features() != features {
             self.enable_peer_features();
         }
         for effect in &effects {

@@ -9,6 +9,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::join::Certifier;
 use allhands_common::net::spawn::BoxFuture;
 use allhands_common::wire::members::Members;
+use allhands_scheduler::{Features, State};
 use allhands_store::scratch::reserved_bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -62,7 +63,7 @@ pub fn embedded(
     let (_, members) = watch::channel(Members::default());
     let mut shell =
         Shell::new(CoordinatorId(1), segments, programs, Cache::new(cache), Log::Direct);
-    shell.state.is_unreplicated = true;
+    shell.state = State::with_features(Features::EMBEDDED);
     shell.recording.recorder = recorder;
     shell.lead_alone(room / 4);
     let channels =

@@ -338,7 +338,7 @@ impl World {
                 self.send_client(term, session, ToClient::AllowDirect);
                 self.tell_reader(term, Requester::Session(session), ToReader::Allow);
                 let replica = self.leader(term).replica;
-                if self.replicas[replica].state.supports_lineage() {
+                if self.replicas[replica].state.features().lineage {
                     self.send_client(term, session, ToClient::Recovery(RecoveryToClient::Allow));
                 }
             }

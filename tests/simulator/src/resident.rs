@@ -82,7 +82,7 @@ impl World {
     }
 
     pub(crate) fn tell_reader(&mut self, term: Term, to: Requester, message: ToReader) {
-        if self.replicas[self.leaders[term.0 as usize - 1].replica].state.supports_resident_values()
+        if self.replicas[self.leaders[term.0 as usize - 1].replica].state.features().resident_values
         {
             match to {
                 Requester::Worker(id) => self.send_worker(term, id, ToWorker::Reader(message)),

@@ -466,7 +466,7 @@ impl Dispatcher {
                     return self.clients.send(session, refused, out);
                 }
                 // A driver holds no slot, since its calls may need all of them.
-                if spec.options.is_driver && state.supports_drivers() {
+                if spec.options.is_driver && state.features().drivers {
                     Arc::make_mut(&mut spec).policy.resources.cpus = 0;
                 }
                 Command::OpenBatch {
@@ -513,7 +513,7 @@ impl Dispatcher {
                 Command::CancelTasks { batch, range, failed }
             }
             FromClient::Dropped { batch, tasks }
-                if is_own_batch(&batch) && state.supports_resident_values() =>
+                if is_own_batch(&batch) && state.features().resident_values =>
             {
                 Command::DropValues { batch, tasks }
             }

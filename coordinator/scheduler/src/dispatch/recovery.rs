@@ -111,7 +111,7 @@ impl Dispatcher {
             || self.blobs.has_claims()
             || self.blobs.has_rescue_work();
         if is_busy
-            && state.supports_lineage()
+            && state.features().lineage
             && !core::mem::replace(&mut self.recovery.has_timer, true)
         {
             self.timers.set(now + Duration::from_millis(HEARTBEAT_MS), Timer::Recovery);
@@ -194,7 +194,7 @@ impl Dispatcher {
         let is_own =
             |task: &TaskId| state.job_by_batch(&task.batch).is_some_and(|it| it.session == session);
         match message {
-            _ if !state.supports_lineage() => {}
+            _ if !state.features().lineage => {}
             RecoveryFromClient::KeepLineage(job)
                 if state.jobs.get(&job).is_some_and(|it| it.session == session) =>
             {

@@ -41,7 +41,7 @@ impl State {
         });
         let Some(caller) = caller else { return out.push(called) };
         let job = caller.job;
-        let is_rerun = caller.spec.options.is_rerun && self.supports_lineage();
+        let is_rerun = caller.spec.options.is_rerun && self.features.lineage;
         if is_rerun {
             Arc::make_mut(&mut spec).options.is_rerun = true;
         }

@@ -9,7 +9,6 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::frame::DRIVER_VERSION;
 use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, SessionId};
 use allhands_common::trust::Serial;
 use allhands_common::wire::driver::{DriverReport, Grant, OUTPUT_BYTES_MAX, PRINTOUTS_MAX, Scope};
@@ -103,11 +102,6 @@ impl Drivers {
 }
 
 impl State {
-    /// Whether the cluster's protocol is new enough for drivers.
-    pub const fn supports_drivers(&self) -> bool {
-        self.protocol >= DRIVER_VERSION
-    }
-
     pub fn driver(&self, job: JobId) -> Option<&Driver> {
         self.drivers.by_job.get(&job)
     }
@@ -204,7 +198,7 @@ impl State {
         let Some(opened) = self.batches.get(&batch).filter(|it| it.spec.options.is_driver) else {
             return;
         };
-        if self.supports_drivers()
+        if self.features.drivers
             && self.job_of(opened).is_some_and(|job| job.detached.is_some())
             && !self.drivers.parts.contains_key(&opened.job)
         {

@@ -107,9 +107,7 @@ impl State {
         let job = batch_state.job;
         let Some(how) = &spec.policy.equal_calls else { return };
         let Ok(segment) = Segment::parse(arguments) else { return };
-        // Coordinators of an earlier release must reach the same state, and ignore the settings.
-        let settings = (self.is_unreplicated || self.supports_lineage())
-            .then(|| settings_digest(&spec.options));
+        let settings = self.features.settings_in_call_keys.then(|| settings_digest(&spec.options));
         for index in range.start..range.end {
             let task = TaskId { batch, index };
             let Some(key) =

@@ -128,7 +128,7 @@ impl State {
             );
         }
         let outcomes = !links.outcome_positions.is_empty() || !links.faults.is_empty();
-        let pins = !links.pinned_batches.is_empty() && !self.keeps_returned_executions();
+        let pins = !links.pinned_batches.is_empty() && !self.features.returned_executions;
         if !batch.keeps_outcomes && (outcomes || !links.forwards.is_empty() || pins) {
             return violation(
                 "only a kept batch may have records of its outcomes",

@@ -26,8 +26,8 @@ use crate::Effect;
 
 pub(super) const ALL_TASKS: TaskRange = TaskRange::new(0, u32::MAX);
 
-/// All large values and their reference counts. The state has this table from protocol
-/// [`RESIDENT_VALUES_VERSION`](allhands_common::frame::RESIDENT_VALUES_VERSION) on.
+/// All large values and their reference counts. The state has this table with
+/// [`resident_values`](super::Features::resident_values).
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct ValueTable {
     /// When this table was created. References from outcomes to the tasks of older batches may be
@@ -187,11 +187,6 @@ impl ValueTable {
 }
 
 impl State {
-    /// Whether the cluster's protocol is new enough for results to stay in workers' memory.
-    pub const fn supports_resident_values(&self) -> bool {
-        self.value_table.is_some()
-    }
-
     fn has_large_values(&self) -> bool {
         self.value_table.as_ref().is_some_and(|values| !values.by_task.is_empty())
     }

@@ -28,7 +28,6 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::DependencyKind;
-use allhands_common::frame::LINEAGE_VERSION;
 use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, TaskId};
 use allhands_common::lineage::{DataId, Unrecoverable};
 use allhands_common::policy::BatchSpec;
@@ -302,11 +301,6 @@ impl Lineage {
 }
 
 impl State {
-    /// Whether the cluster's protocol is new enough for lineage and parked sessions.
-    pub const fn supports_lineage(&self) -> bool {
-        self.protocol >= LINEAGE_VERSION
-    }
-
     pub fn keeps_lineage(&self, job: JobId) -> bool {
         self.lineage.jobs.contains(&job)
     }

@@ -6,7 +6,6 @@ use alloc::vec::Vec;
 use allhands_common::codec;
 use allhands_common::execution::Dependency;
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::frame::RETURNED_EXECUTIONS_VERSION;
 use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::stub::Stub;
@@ -18,11 +17,6 @@ use super::{Batch, LazyBox, OutcomeSegment, State, StopReason};
 use crate::Effect;
 
 impl State {
-    /// Whether the batch of a `Parallel` pins the executions in its results, as a kept batch does.
-    pub(super) const fn keeps_returned_executions(&self) -> bool {
-        self.is_unreplicated || self.protocol >= RETURNED_EXECUTIONS_VERSION
-    }
-
     /// Accepts the outcomes of those tasks in `range` that have none yet. A task's first committed
     /// outcome wins, whoever sent it.
     pub(super) fn accept_outcomes(
@@ -69,7 +63,7 @@ impl State {
         self.settle_driver_status(job, batch, attempt);
         self.add_outcomes_to_summary(batch, range.start, &accepted, &outcomes);
         for part in accepted.iter() {
-            if kept || self.keeps_returned_executions() {
+            if kept || self.features.returned_executions {
                 self.pin_referenced_batches(batch, part, dependencies, kept);
             }
             if kept {

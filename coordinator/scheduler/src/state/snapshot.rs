@@ -1,36 +1,42 @@
 //! Encodes the state as a snapshot, and computes its digest. All replicas of one release produce
 //! the same bytes.
+//!
+//! ```text
+//! snapshot = version, u8 | digest of the body, 32 bytes | body
+//! body     = the state's first fields | value table | later parts
+//! ```
 
+mod earlier;
+
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
+use allhands_common::blob::BlobRef;
 use allhands_common::codec::{self, DecodeError};
+use allhands_common::id::JobId;
 
-use super::State;
+use super::{
+    Drivers, Features, Lineage, ParkedSession, SharedSegments, State, Supervision, ValueTable,
+};
 
 const VERSION: u8 = 17;
 
-/// The format version that lacks the saves of drivers. Snapshots use this version until the log's
-/// protocol supports them.
-const VERSION_WITHOUT_SAVES: u8 = 16;
-
-/// The format version that lacks drivers. Snapshots use this version until the log's protocol
-/// supports them.
-const VERSION_WITHOUT_DRIVERS: u8 = 15;
-
-/// The format version that lacks lineage and parked sessions. Snapshots use this version until the
-/// log's protocol supports them.
-const VERSION_WITHOUT_LINEAGE: u8 = 14;
-
-/// The format version that lacks `State::value_table`, the large values stored on workers.
-/// Snapshots use this version until the log's protocol supports such values.
+/// The version whose body ends before the value table. A state without that table is still written
+/// like this, because a reader would start to track values too early if it found an empty one.
 const VERSION_WITHOUT_VALUES: u8 = 13;
-/// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the
-/// protocol, the clock and the summaries.
-const FIRST_VERSION: u8 = 10;
-/// Appended to a `FIRST_VERSION` snapshot in place of the fields that it lacks. Each empty field
-/// encodes as one zero byte.
-const FIRST_VERSION_PADDING: [u8; 7] = [0; 7];
+
 const DIGEST_BYTES: usize = 32;
+
+/// What follows the value table. Each version from 15 on has added to it.
+#[derive(Default, serde::Deserialize)]
+struct LaterParts {
+    lineage: Lineage,
+    shared_segments: SharedSegments,
+    parked: Vec<ParkedSession>,
+    rescued_blobs: BTreeSet<BlobRef>,
+    drivers: Drivers,
+    supervisions: BTreeMap<JobId, Supervision>,
+}
 
 /// Why a snapshot cannot be loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,29 +65,26 @@ impl State {
         let mut bytes = alloc::vec![0; 1 + DIGEST_BYTES];
         codec::encode(self, &mut bytes).expect("the state is plain data");
         bytes[0] = VERSION_WITHOUT_VALUES;
+
         if let Some(values) = &self.value_table {
-            bytes[0] = VERSION_WITHOUT_LINEAGE;
-            codec::encode(values, &mut bytes).expect("the state is plain data");
-        }
-        if self.supports_lineage() {
-            bytes[0] = VERSION_WITHOUT_DRIVERS;
-            let added = (&self.lineage, &self.shared_segments, &self.parked, &self.rescued_blobs);
-            codec::encode(&added, &mut bytes).expect("the state is plain data");
-        }
-        if self.supports_drivers() {
-            bytes[0] = VERSION_WITHOUT_SAVES;
-            codec::encode(&self.drivers, &mut bytes).expect("the state is plain data");
-        }
-        if self.supports_saves() {
             bytes[0] = VERSION;
-            codec::encode(&self.supervisions, &mut bytes).expect("the state is plain data");
+            let later_parts = (
+                &self.lineage,
+                &self.shared_segments,
+                &self.parked,
+                &self.rescued_blobs,
+                &self.drivers,
+                &self.supervisions,
+            );
+            codec::encode(&(values, later_parts), &mut bytes).expect("the state is plain data");
         }
+
         let digest = blake3::hash(&bytes[1 + DIGEST_BYTES..]);
         bytes[1..1 + DIGEST_BYTES].copy_from_slice(digest.as_bytes());
         bytes
     }
 
-    /// Decodes a snapshot that `to_snapshot` has written.
+    /// Decodes a snapshot that any release has written.
     ///
     /// # Errors
     /// Fails if the bytes are damaged, or have an unknown format version.
@@ -89,38 +92,33 @@ impl State {
         let Some((head, body)) = bytes.split_at_checked(1 + DIGEST_BYTES) else {
             return Err(SnapshotError::Damaged);
         };
-        if !matches!(head[0], FIRST_VERSION | VERSION_WITHOUT_VALUES..=VERSION) {
-            return Err(SnapshotError::Version(head[0]));
-        }
+        let decode = match head[0] {
+            VERSION => decode_current,
+            version => earlier::decoder(version).ok_or(SnapshotError::Version(version))?,
+        };
         if blake3::hash(body).as_bytes()[..] != head[1..] {
             return Err(SnapshotError::Damaged);
         }
-        let with_lineage =
-            |(state, values, lineage, shared_segments, parked, rescued_blobs)| Self {
-                value_table: Some(values),
-                lineage,
-                shared_segments,
-                parked,
-                rescued_blobs,
-                ..state
-            };
-        let decoded = match head[0] {
-            FIRST_VERSION => codec::decode_snapshot(&[body, &FIRST_VERSION_PADDING].concat()),
-            VERSION_WITHOUT_VALUES => codec::decode_snapshot(body),
-            VERSION_WITHOUT_LINEAGE => codec::decode_snapshot(body)
-                .map(|(state, values)| Self { value_table: Some(values), ..state }),
-            VERSION_WITHOUT_DRIVERS => codec::decode_snapshot(body).map(with_lineage),
-            VERSION_WITHOUT_SAVES => codec::decode_snapshot(body)
-                .map(|(earlier, drivers)| Self { drivers, ..with_lineage(earlier) }),
-            _ => codec::decode_snapshot(body).map(|(earlier, drivers, supervisions)| Self {
-                drivers,
-                supervisions,
-                ..with_lineage(earlier)
-            }),
-        };
-        let mut state: Self = decoded.map_err(SnapshotError::Decode)?;
+
+        let mut state = decode(body).map_err(SnapshotError::Decode)?;
+        state.features = Features::of_protocol(state.protocol);
         state.intern_specs();
         Ok(state)
+    }
+
+    fn with_parts(self, values: ValueTable, parts: LaterParts) -> Self {
+        let LaterParts { lineage, shared_segments, parked, rescued_blobs, drivers, supervisions } =
+            parts;
+        Self {
+            value_table: Some(values),
+            lineage,
+            shared_segments,
+            parked,
+            rescued_blobs,
+            drivers,
+            supervisions,
+            ..self
+        }
     }
 
     /// Shares equal specifications again, after decoding has given each batch its own copy.
@@ -141,4 +139,9 @@ impl State {
         digest.copy_from_slice(&self.to_snapshot()[1..=DIGEST_BYTES]);
         digest
     }
+}
+
+fn decode_current(body: &[u8]) -> Result<State, DecodeError> {
+    let (state, values, parts) = codec::decode_snapshot(body)?;
+    Ok(State::with_parts(state, values, parts))
 }

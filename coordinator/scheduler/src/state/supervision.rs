@@ -8,7 +8,6 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::failure::Failed;
-use allhands_common::frame::SAVE_VERSION;
 use allhands_common::id::{AttemptId, BatchId, BlobId, JobId};
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::saves::{ProgramEnd, Save, SaveReport};
@@ -70,11 +69,6 @@ impl Supervision {
 }
 
 impl State {
-    /// Whether the cluster's protocol is new enough for saves.
-    pub const fn supports_saves(&self) -> bool {
-        self.protocol >= SAVE_VERSION
-    }
-
     /// `None` until an attempt of the job's driver starts under a protocol with saves.
     pub fn supervision(&self, job: JobId) -> Option<&Supervision> {
         self.supervisions.get(&job)
@@ -87,7 +81,7 @@ impl State {
     }
 
     pub(super) fn note_driver_start(&mut self, job: JobId) {
-        if self.supports_saves() {
+        if self.features.saves {
             let started_ms = self.now_ms();
             let supervision = self.supervisions.entry(job).or_default();
             supervision.started_ms = started_ms;

@@ -92,7 +92,7 @@ impl Shell {
             }
             Action::SendValue { to, id, segment } => self.send_stored_value(to, id, segment),
             Action::MayLeave { worker } => {
-                if self.state.supports_resident_values() {
+                if self.state.features().resident_values {
                     self.links.send_to_worker(worker, ToWorker::MayLeave);
                 }
             }

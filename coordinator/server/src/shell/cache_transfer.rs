@@ -1,7 +1,6 @@
 //! Serves exports and imports of cached results. An export reads the leader's table. An import goes
 //! through the log, so that all coordinators get the results.
 
-use allhands_common::frame::CACHE_TRANSFER_VERSION;
 use allhands_common::wire::admin::AdminResponse;
 use allhands_common::wire::cache_transfer::{ResultPage, TransferRequest, TransferResponse};
 use allhands_scheduler::Command;
@@ -39,7 +38,7 @@ impl Shell {
     }
 
     fn propose_import(&mut self, page: ResultPage, responder: Responder<TransferResponse>) {
-        if self.state.protocol < CACHE_TRANSFER_VERSION {
+        if !self.state.features().cache_imports {
             let why = "the leader has not yet raised the protocol of its log";
             return responder.respond(TransferResponse::NotYet(why.into()));
         }

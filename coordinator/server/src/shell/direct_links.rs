@@ -4,7 +4,7 @@
 use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::Holder;
-use allhands_common::wire::direct::{Arguments, DIRECT_VERSION, WantArguments};
+use allhands_common::wire::direct::{Arguments, WantArguments};
 use allhands_common::wire::recovery::RecoveryToClient;
 use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::worker::ToWorker;
@@ -13,32 +13,26 @@ use super::Shell;
 use super::links::LinkId;
 
 impl Shell {
-    /// Whether the log's protocol version supports direct links. This is never true in an embedded
-    /// cluster, whose version is not raised.
-    const fn allows_direct_links(&self) -> bool {
-        self.state.protocol >= DIRECT_VERSION
-    }
-
-    /// Tells a client that it may use direct links and resident values, as far as the protocol
-    /// allows them.
+    /// Tells a client that it may use direct links and resident values, as far as the state has
+    /// these features.
     pub(super) fn enable_client_features(&self, link: LinkId) {
-        if self.allows_direct_links() {
+        if self.state.features().direct_links {
             self.links.send_to_client(link, ToClient::AllowDirect);
         }
-        if self.state.supports_resident_values() {
+        if self.state.features().resident_values {
             self.links.send_to_client(link, ToClient::Reader(ToReader::Allow));
         }
-        if self.state.supports_lineage() {
+        if self.state.features().lineage {
             self.links.send_to_client(link, ToClient::Recovery(RecoveryToClient::Allow));
         }
     }
 
     /// Like [`Self::enable_client_features`], for a registered worker.
     pub(super) fn enable_worker_features(&self, worker: WorkerId) {
-        if self.allows_direct_links() {
+        if self.state.features().direct_links {
             self.links.send_to_worker(worker, ToWorker::AllowDirect);
         }
-        if self.state.supports_resident_values() {
+        if self.state.features().resident_values {
             self.links.send_to_worker(worker, ToWorker::Reader(ToReader::Allow));
         }
     }

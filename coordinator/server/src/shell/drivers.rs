@@ -173,7 +173,7 @@ impl Shell {
             let is_applied = self.state.has_applied(scope.job, report);
             return is_applied.then(|| AdminResponse::Done(String::new()));
         }
-        if !self.state.supports_saves() {
+        if !self.state.features().saves {
             return Some(AdminResponse::Refused("the cluster's log cannot keep saves".into()));
         }
         let wanted = self.driver_requests.wanted_saves.get(&scope.job).copied();

@@ -41,7 +41,7 @@ impl Shell {
     pub(super) fn choose_partner(&self, worker: WorkerId, job: JobId) -> Option<WorkerId> {
         // A detached job gets no partner, because its results must survive the loss of all workers.
         let job = self.state.jobs.get(&job).filter(|job| job.detached.is_none())?;
-        if !self.state.supports_resident_values() || !self.links.sessions.contains_key(&job.session)
+        if !self.state.features().resident_values || !self.links.sessions.contains_key(&job.session)
         {
             return None;
         }

@@ -278,7 +278,7 @@ impl Dispatcher {
         let has_lineage = state.producers_of(data).next().is_some()
             || self.blobs.recomputing_session(&blob).is_some();
         if !has_lineage
-            || !state.supports_lineage()
+            || !state.features().lineage
             || self.workers.is_resuming()
             || self.blobs.has_source(&self.workers, blob)
             || self.blobs.may_be_offered_again(&self.clients, blob)

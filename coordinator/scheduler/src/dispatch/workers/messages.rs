@@ -223,7 +223,7 @@ impl Dispatcher {
         self.attempt_handler(now, state).stop_all_cancelled(id);
         let has_drained = held.is_empty() && self.workers.is_draining(id);
         if has_drained
-            && state.supports_resident_values()
+            && state.features().resident_values
             && !self.values.holds_unstored_value(&self.workers, id)
         {
             out.push(Action::MayLeave { worker: id });
