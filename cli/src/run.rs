@@ -12,8 +12,10 @@
 //! | `follow` | prints the program's output |
 //! | `files`, `summary` | decide where the program's files go, and say what has become of them |
 //! | `saved`, `look` | fetch them from a save, also into the folder of `collect --now` |
+//! | `call_outputs` | fetches them from a job of 0.1.4, which has no save |
 //! | `links` | finds the links in the folder that the program cannot write through |
 
+mod call_outputs;
 mod command;
 mod driver;
 mod files;

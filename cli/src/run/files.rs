@@ -1,11 +1,10 @@
-//! Fetches the files that a program has written: from its last save, or as the outputs of its
-//! driver's call if 0.1.4 has started or run it.
+//! Fetches the files that a program has written, and decides where they go.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use allhands::interpreter::{self, warnings};
+use allhands::interpreter::warnings;
 use allhands_calls::outputs::collection::{Collection, Redirection, newest_change};
 use allhands_common::failure::Cause;
 use allhands_common::id::JobId;
@@ -15,10 +14,9 @@ use allhands_os::shell::quote_lossy;
 use anyhow::{Context, anyhow, bail, ensure};
 use tokio::task::spawn_blocking;
 
-use super::driver::{self, Ending};
 use super::follow::Files;
 use super::saved::{self, Fetched};
-use super::{connect_as_program, look, summary};
+use super::{call_outputs, connect_as_program, driver, look, summary};
 use crate::operator::{AdminClient, AdminError};
 use crate::output;
 
@@ -184,17 +182,10 @@ fn read(
 ) -> anyhow::Result<Result<Fetched, Cause>> {
     driver::register_reader();
     let cluster = connect_as_program(client)?;
-    if let Some(request) = request {
-        return Ok(saved::fetch(&cluster, request));
+    match request {
+        Some(request) => Ok(saved::fetch(&cluster, request)),
+        None => call_outputs::fetch(&cluster, collection),
     }
-    let mut job = interpreter::collect(&cluster, collection.job, collection)?;
-    Ok(match job.results().next().context("it has no call")?.result() {
-        Ok(Ending { is_in_place }) => Ok(Fetched { is_in_place, ..Fetched::default() }),
-        Err(error) => Err(error
-            .cause()
-            .cloned()
-            .unwrap_or_else(|| Cause::Unlent { message: error.to_string() })),
-    })
 }
 
 fn explain(cause: &Cause, collection: &Collection, state: &str, is_look: bool) -> anyhow::Error {
