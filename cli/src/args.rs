@@ -456,6 +456,9 @@ pub(crate) struct Tether {
     /// Exit when the given process exits, or when standard input closes
     #[arg(long = "tether", value_name = "PID", hide = true)]
     pub(crate) parent: Option<u32>,
+    /// Also write the error that ends a daemon to this file
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub(crate) error_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

@@ -72,8 +72,8 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
     log::start(arguments.log.as_deref(), arguments.command.is_daemon());
     exit::report_result(match arguments.command {
         Command::Init(command) => init::run(&command),
-        Command::Coordinator(command) => coordinator::run(&command),
-        Command::Worker(command) => worker::run(&command),
+        Command::Coordinator(command) => command.tether.pass_on(coordinator::run(&command)),
+        Command::Worker(command) => command.tether.pass_on(worker::run(&command)),
         Command::Dev(command) => dev::run(&command, &invocation),
         Command::Up(command) => up::up(&command),
         Command::Down(command) => up::down(&command),

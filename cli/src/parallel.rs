@@ -33,6 +33,7 @@ use std::thread;
 
 use allhands::Cluster;
 use allhands::interpreter::{self, warnings};
+use allhands_calls::outputs::advise_on_conflicts;
 use allhands_os::{machine, proc};
 use allhands_store::scratch;
 use anyhow::Context;
@@ -53,6 +54,7 @@ use line::Line;
 use needs::Needs;
 pub(crate) use outline::Outline;
 use report::Report;
+use requirements::APPEND_CURE;
 pub(crate) use task::{execute_here, execute_on_worker};
 
 /// GNU parallel's status for an error that is not a command's. Smaller ones count failed commands.
@@ -92,6 +94,8 @@ fn describe_mistake(error: &clap::Error) -> String {
 
 fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> {
     warnings::advise_flags_of("parallel");
+    advise_on_conflicts(format!("Appending cannot work across machines. {APPEND_CURE}"));
+
     let line = Line::parse(&args.line)?;
     let resume = resume_mode(&args.line);
     if args.line.dry_run {

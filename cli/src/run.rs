@@ -119,7 +119,7 @@ pub(crate) fn collect(args: &CollectArgs) -> anyhow::Result<()> {
                     return files::fetch(client, job, follower.look().await?, target, false).await;
                 }
                 let ended = follower.wait_for_end().await?;
-                follower.print_last_notices().await?;
+                follower.print_last_notices(&ended).await?;
                 files::fetch(client, job, ended, target, *keep_both).await
             };
             let status = match collect.await {

@@ -92,7 +92,7 @@ impl<T: MainOutput, E: Debug> MainOutput for Result<T, E> {
     fn exit(&self) -> Exit {
         match self {
             Ok(output) => output.exit(),
-            Err(error) => Exit::Failed(format!("main returned an error: {error:?}")),
+            Err(error) => Exit::Failed(format!("the program's main returned an error: {error:?}")),
         }
     }
 }
@@ -140,6 +140,9 @@ mod tests {
             Ok::<_, u8>(ExitCode::from(3)).exit(),
             failed("the program exited with status 3")
         );
-        assert_eq!(Err::<(), _>("no file").exit(), failed("main returned an error: \"no file\""));
+        assert_eq!(
+            Err::<(), _>("no file").exit(),
+            failed("the program's main returned an error: \"no file\"")
+        );
     }
 }

@@ -14,7 +14,8 @@
 //!           payload: the strings, task by task;  layout = 2: one task's, which all tasks share
 //! ```
 //! Integers are little-endian. The codec byte says how user values in the strings are encoded. The
-//! cluster reads it only to recognise a [stub].
+//! cluster reads it only to recognise a [stub], and to word the error of an
+//! [extension](EXTENSION_CODEC).
 
 pub mod stub;
 mod tag;
@@ -28,6 +29,9 @@ pub use self::tag::{
     STORED, argument_tag, is_value, split_argument_tag,
 };
 use crate::range::TaskRange;
+
+/// The codec byte of the functions that a language's extension runs.
+pub const EXTENSION_CODEC: u8 = 1;
 
 const FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 12;

@@ -138,7 +138,8 @@ pub enum TrustError {
          not starting with a hyphen; choose another with --name"
     )]
     BadName { name: String },
-    #[error("the cluster has {count} {what}, which is the limit{}", if what.starts_with("revoked") { "" } else { "; revoke some" })]
+    /// `what` may end with advice.
+    #[error("the cluster has reached its limit of {count} {what}")]
     LimitReached { count: u32, what: String },
 }
 

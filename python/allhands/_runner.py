@@ -29,7 +29,7 @@ from allhands._serialize._pickling import (
     Reduced,
     ResultPickler,
     pack,
-    pickling_error,
+    result_pickling_error,
     unpack,
 )
 from allhands._shipping import _library_globals, _settings, _stores, _workspace
@@ -380,7 +380,7 @@ def _pack_result(
     try:
         return pickler.pack(result, inline_bytes_max, prefix)
     except Exception as error:
-        raise pickling_error("the result of the task", error)  # noqa: B904
+        raise result_pickling_error(error)  # noqa: B904
 
 
 @lru_cache(maxsize=64)

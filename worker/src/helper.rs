@@ -65,12 +65,16 @@ pub fn executor_helper(args: impl IntoIterator<Item = OsString>, own: OwnExecuto
         Some(_) => Some(hold_mount(args.next().unwrap_or_default().as_ref())),
         None => std::env::var_os(ALLHANDS_VIEW).map(|it| enter_view(it.as_ref())),
     };
+    let has_program = args.peek().is_some();
     let error = match prepared {
         Some(Err(error)) => error.to_string(),
-        Some(Ok(())) if args.peek().is_none() => std::process::exit(0),
+        Some(Ok(())) if !has_program => std::process::exit(0),
         Some(Ok(())) | None => exec_program(args, own),
     };
-    eprintln!("allhands: {error}");
+
+    // Without a program, the worker puts the error into a sentence of its own.
+    let speaker = if has_program { "allhands: " } else { "" };
+    eprintln!("{speaker}{error}");
     std::process::exit(EXIT_HELPER_FAILED)
 }
 

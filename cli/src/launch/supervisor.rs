@@ -55,6 +55,13 @@ pub(crate) struct DaemonSpec {
     pub(crate) log_path: PathBuf,
 }
 
+impl DaemonSpec {
+    /// Where the daemon writes the error that ends it.
+    fn error_path(&self) -> PathBuf {
+        self.log_path.with_extension("error")
+    }
+}
+
 /// A started process.
 #[derive(Debug)]
 pub(crate) struct RunningDaemon {
@@ -100,9 +107,14 @@ impl Supervisor {
         writeln!(log, "$ {}", shell_line(&executable, &command_arguments))
             .with_context(unusable)?;
         let log_offset = log.seek(SeekFrom::End(0)).with_context(unusable)?;
+
+        // The error of an earlier run would be taken for this one's.
+        _ = std::fs::remove_file(daemon.error_path());
         let child = Command::new(&executable)
             .args(&command_arguments)
             .args(["--tether", &std::process::id().to_string()])
+            .arg("--error-file")
+            .arg(daemon.error_path())
             // Only this process reports to systemd.
             .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::piped())
@@ -224,9 +236,11 @@ impl ExitedDaemon {
     /// The daemon's error in one line, if it exited with a failure code.
     pub(crate) fn failure_message(&self) -> Option<String> {
         self.status.code().filter(|code| *code != 0)?;
-        let log = self.log_tail();
-        let last = log.rsplit_once("error: ").or_else(|| log.rsplit_once('\n'));
-        let words: Vec<_> = last.map_or(&*log, |(_, last)| last).split_whitespace().collect();
+
+        // A daemon writes no such file if it panics, is given a wrong flag, or has a full disk.
+        let error = std::fs::read_to_string(self.process.daemon.error_path()).ok();
+        let error = error.filter(|error| !error.is_empty()).unwrap_or_else(|| self.log_tail());
+        let words: Vec<_> = error.split_whitespace().collect();
         Some(format!("the host's {} has failed: {}", self.process.daemon.name, words.join(" ")))
     }
 

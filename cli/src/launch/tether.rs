@@ -6,6 +6,7 @@
 
 use std::io::{Read, stdin};
 
+use allhands_common::chain::chain;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
@@ -27,6 +28,15 @@ impl Tether {
             .spawn(exit_when_stdin_closes)
             .context("cannot start the thread that watches the parent")?;
         Ok(())
+    }
+
+    /// Leaves a daemon's error where its parent finds it, if `--error-file` was given.
+    pub(crate) fn pass_on(&self, result: anyhow::Result<()>) -> anyhow::Result<()> {
+        if let (Err(error), Some(path)) = (&result, &self.error_file) {
+            // If this fails, the parent shows the end of the log.
+            _ = std::fs::write(path, chain(&**error));
+        }
+        result
     }
 }
 

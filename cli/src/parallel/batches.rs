@@ -14,7 +14,6 @@ use allhands::interpreter::{
     self, CallNumber, CallOptions, CallResources, Part, ReadAhead, Settings, UntypedRun,
 };
 use allhands::{Cluster, TaskError, TaskErrorKind};
-use allhands_calls::outputs::DIFFERENT_CONTENTS;
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use anyhow::anyhow;
@@ -22,7 +21,6 @@ use anyhow::anyhow;
 use super::feed::Feed;
 use super::line::Command;
 use super::needs::{Admission, Needs};
-use super::requirements::APPEND_CURE;
 use super::task::{self, Outcome};
 use crate::args::ParallelArgs;
 
@@ -303,19 +301,13 @@ fn concerns_all(error: &TaskError) -> bool {
 }
 
 fn describe(error: &TaskError) -> String {
-    let text = match error.kind() {
-        TaskErrorKind::Ended(Cause::BadResult { message }) => message.clone(),
-        TaskErrorKind::Ended(cause) => match error.worker_name() {
-            Some(worker) if !cause.to_string().contains(&format!("worker {worker}")) => {
-                format!("on worker {worker}: {cause}")
-            }
-            Some(_) | None => cause.to_string(),
-        },
-        TaskErrorKind::Call(error) => chain(&**error),
+    match (error.kind(), error.worker_name()) {
+        (TaskErrorKind::Ended(Cause::BadResult { message }), _) => message.clone(),
+        // This one is about all workers, or names its own.
+        (TaskErrorKind::Ended(cause @ Cause::Unplaceable { .. }), _)
+        | (TaskErrorKind::Ended(cause), None) => cause.to_string(),
+        (TaskErrorKind::Ended(cause), Some(worker)) => format!("on worker {worker}: {cause}"),
+        (TaskErrorKind::Call(error), _) => chain(&**error),
         _ => chain(error),
-    };
-    match text.starts_with(DIFFERENT_CONTENTS) {
-        true => format!("{text}. Appending cannot work across machines. {APPEND_CURE}"),
-        false => text.replace("`resources`", "`--memory`"),
     }
 }

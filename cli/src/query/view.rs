@@ -82,7 +82,15 @@ struct WorkerView {
     lost_ms: Option<u64>,
     /// Why the worker counts as lost.
     #[serde(skip_serializing_if = "Option::is_none")]
-    why: Option<&'static str>,
+    why: Option<LossReason>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize)]
+enum LossReason {
+    #[serde(rename = "connected, and nothing was heard of it")]
+    Silent,
+    #[serde(rename = "its connection has ended")]
+    Disconnected,
 }
 
 impl StatusView {
@@ -162,19 +170,19 @@ impl WorkerView {
             copies_because,
             lost_ms: worker.lost.as_ref().map(|lost| lost.ago_ms),
             why: worker.lost.map(|lost| match lost.silent {
-                true => Self::UNRESPONSIVE_REASON,
-                false => "its connection has ended",
+                true => LossReason::Silent,
+                false => LossReason::Disconnected,
             }),
         }
     }
 
-    /// The JSON value of `why` for a worker that stopped responding.
-    const UNRESPONSIVE_REASON: &'static str = "connected, and nothing was heard of it";
-
     /// The worker's resources, or when and why it was lost.
     fn details_text(&self) -> String {
         if let (Some(lost), Some(why)) = (self.lost_ms, self.why) {
-            let why = if why == Self::UNRESPONSIVE_REASON { "stopped responding" } else { why };
+            let why = match why {
+                LossReason::Silent => "stopped responding",
+                LossReason::Disconnected => "its connection has ended",
+            };
             return format!("{} ago: {why}", rough_duration(lost));
         }
         let memory = (self.memory_bytes > 0).then(|| format_memory(self.memory_bytes));

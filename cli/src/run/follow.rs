@@ -122,10 +122,15 @@ impl<'a> Follower<'a> {
     }
 
     /// Prints what the driver has said of the program's death, and of files that do not come back.
-    pub(super) async fn print_last_notices(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn print_last_notices(&mut self, files: &Files) -> anyhow::Result<()> {
+        // A driver sends those in a printout of their own, just before it reports the end. Without
+        // that report, the last printout may be the program's.
+        if !files.is_saved {
+            return Ok(());
+        }
+
         let end = self.read(AFTER_ALL).await?.end;
         let (_, mut pieces) = self.read_between(end.saturating_sub(1), end).await?;
-        pieces.retain(|(stream, bytes)| *stream == Stream::Err && bytes.starts_with(b"allhands: "));
         let more = pieces.split_off(pieces.len().min(LAST_NOTICES_MAX)).len();
         print(pieces)?;
         if more > 0 {

@@ -269,3 +269,15 @@ fn example_config_files_list_every_flag_of_the_coordinator_and_the_worker() {
         }
     }
 }
+
+#[test]
+fn daemon_leaves_its_error_in_a_file_for_its_supervisor() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("error");
+    let mut command = Coordinators::new(dir.path().join("cluster"), 1).command(1);
+    std::fs::remove_dir_all(dir.path().join("cluster/coordinator-1")).unwrap();
+
+    let (code, _, errors) = run(command.arg("--error-file").arg(&file));
+    let error = std::fs::read_to_string(file).unwrap();
+    assert!(code == Some(1) && errors.ends_with(&format!("error: {error}\n")), "{errors}");
+}

@@ -68,7 +68,7 @@ pub fn exit_with(exit: Option<Exit>) {
 /// before anything can call `exit_with`.
 pub(super) fn program_exit() -> Option<Exit> {
     let exit = PROGRAM_EXIT.lock().clone();
-    exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
+    exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("the program panicked".into())))
 }
 
 impl Session {

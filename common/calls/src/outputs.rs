@@ -36,7 +36,7 @@ mod workspace;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use allhands_common::blob::BlobRef;
@@ -69,8 +69,12 @@ use provenance::{Predecessors, Provenance};
 /// The subject of the warnings about locks and appends, of which a program gets one.
 pub const LOCK_SUBJECT: &str = "lock";
 
-/// How the error begins if two tasks have written one file.
-pub const DIFFERENT_CONTENTS: &str = "two tasks have written different contents to";
+static CONFLICT_ADVICE: OnceLock<String> = OnceLock::new();
+
+/// Adds `advice` to this process's errors about two tasks that have written one file.
+pub fn advise_on_conflicts(advice: String) {
+    _ = CONFLICT_ADVICE.set(advice);
+}
 
 /// The warning for a file that tasks have locked and changed.
 pub fn lock_warning(path: &Path) -> String {
@@ -524,10 +528,12 @@ impl OutputReceiver {
         ReceivedChange { path, change, writer, .. }: &ReceivedChange,
         WrittenFile { digest, written_by, .. }: &WrittenFile,
     ) -> io::Error {
-        let what = match [*digest, change.digest()].contains(&Change::REMOVAL_DIGEST) {
+        let is_removal = [*digest, change.digest()].contains(&Change::REMOVAL_DIGEST);
+        let what = match is_removal {
             true => "one task has written and another has removed",
-            false => DIFFERENT_CONTENTS,
+            false => "two tasks have written different contents to",
         };
+        let advice = CONFLICT_ADVICE.get().filter(|_| !is_removal);
         let second =
             if *writer == task { "this one".into() } else { format!("execution {writer}") };
         let keeper = self.destination.keeper();
@@ -535,9 +541,10 @@ impl OutputReceiver {
         let original = command.map(|it| format!(", and `{it}` puts your original back"));
         io::Error::other(format!(
             "{what} {}: {second} and execution {written_by}. The file stays as the first has left \
-             it{}. Give each task a file of its own, or let tasks return their rows",
+             it{}. Give each task a file of its own, or let tasks return their rows{}",
             path.display(),
-            original.unwrap_or_default()
+            original.unwrap_or_default(),
+            advice.map(|advice| format!(". {advice}")).unwrap_or_default()
         ))
     }
 

@@ -201,6 +201,11 @@ impl Line {
         Self { level, text, fields: fields.collect() }
     }
 
+    /// Makes a notice of ours, which the program prints on its standard error.
+    pub fn notice(text: &str) -> Self {
+        Self::new(Level::Warn, &alloc::format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")])
+    }
+
     /// Makes a warning, of which a program shows one for each `subject`.
     pub fn warning(subject: &str, text: &str) -> Self {
         // Truncate the text, so that the line's limit does not cut off the field after it.

@@ -86,9 +86,20 @@ impl LocalPrograms {
                         "job {job} is not running on this machine: `allhands jobs` lists the jobs"
                     ));
                 };
-                let silent =
-                    || AdminResponse::NotFound(format!("the program of job {job} does not answer"));
-                query_program(job, socket, &own).await.unwrap_or_else(silent)
+
+                // The program's own sentences would name the job by its internal id.
+                match query_program(job, socket, &own).await {
+                    Some(AdminResponse::Done(_)) => {
+                        AdminResponse::Done(format!("job {job} is being cancelled"))
+                    }
+                    Some(AdminResponse::NotFound(_)) => AdminResponse::NotFound(format!(
+                        "job {job} has not begun or is over: `allhands jobs` lists the jobs"
+                    )),
+                    Some(response) => response,
+                    None => {
+                        AdminResponse::NotFound(format!("the program of job {job} does not answer"))
+                    }
+                }
             }
             AdminRequest::Batches(prefix) => {
                 let found = of_all(request)
@@ -169,9 +180,6 @@ async fn query_program(job: JobId, socket: &Path, request: &AdminRequest) -> Opt
         AdminResponse::Job(view) => view.summary.job = job,
         AdminResponse::LiveJob(live) => (live.summary.job, live.details.job) = (job, job),
         AdminResponse::AttemptRecord(page) => page.job = job,
-        AdminResponse::Done(text) | AdminResponse::NotFound(text) => {
-            *text = text.replace(&format!("job {INTERNAL_JOB_ID} "), &format!("job {job} "));
-        }
         _ => {}
     }
     Some(response)

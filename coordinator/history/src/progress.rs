@@ -19,10 +19,10 @@ pub fn remaining_us(job: &Summary, now_ms: u64) -> Option<u64> {
 pub fn exit_text(job: &Summary) -> Option<String> {
     Some(match job.report.exit.as_ref()? {
         Exit::Succeeded => return None,
-        Exit::Failed(why) => match why.strip_prefix("the program ") {
-            Some(deed) => format!("The program {deed}"),
-            None => format!("The program has failed: {why}"),
-        },
+        Exit::Failed(sentence) => {
+            let mut letters = sentence.chars();
+            letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
+        }
         Exit::Interrupted => "The program was interrupted.".into(),
         Exit::Lost if job.ended_ms.is_none() => {
             "The program is not connected. The job ends unless the program reconnects in time."
@@ -61,10 +61,10 @@ mod tests {
     }
 
     #[test]
-    fn failure_names_the_program_once() {
+    fn failure_is_shown_as_a_sentence() {
         let text = |why: &str| exit_text(&job(None, Some(Exit::Failed(why.into())))).unwrap();
         assert_eq!(text("the program raised KeyError"), "The program raised KeyError");
-        assert_eq!(text("it panicked"), "The program has failed: it panicked");
+        assert_eq!(text("these files are lost: a"), "These files are lost: a");
     }
 
     #[test]

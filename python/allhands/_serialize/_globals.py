@@ -40,10 +40,10 @@ from allhands._serialize._fork import THREAD_LOCK_REDUCERS, Fork
 from allhands._serialize._installer import Key, Version, as_arrived, install, outlasting, refill
 from allhands._serialize._pickling import (
     DEFINITION_TYPES,
-    GLOBAL_NOTE_PREFIX,
     Parcel,
     Pickler,
     Reduced,
+    blame_global,
     digest_of,
     reduce_unless_defined,
 )
@@ -442,10 +442,7 @@ class _Packer:
                 pickler.refer_by_name(held)
                 parcel = pickler.pack(values)
         except Exception as error:
-            # Python 3.14's pickle adds notes of its own, so search for ours by its prefix.
-            notes = getattr(error, "__notes__", ())
-            if not any(note.startswith(GLOBAL_NOTE_PREFIX) for note in notes):
-                error.add_note(f"{GLOBAL_NOTE_PREFIX} {keys[0][1]!r}")
+            blame_global(error, keys[0][1])
             raise
         return pickler, parcel
 

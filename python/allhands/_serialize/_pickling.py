@@ -47,9 +47,6 @@ STDLIB_MODULES = "annotationlib", "functools", "typing"
 #: receiver does not have it.
 FALLBACK_BYTES_MAX = 1 << 20
 
-#: The prefix of the exception note that names an unpicklable global.
-GLOBAL_NOTE_PREFIX = "in the global"
-
 _unpacking: ContextVar[Parcel] = ContextVar("unpacking")
 
 
@@ -492,19 +489,39 @@ def _named(is_execution: bool, place: int) -> Array | Execution:
     return executions[place] if is_execution else arrays[place]
 
 
+def blame_global(error: Exception, name: str) -> None:
+    """Record that `error` comes from pickling this global, unless it comes from an inner one."""
+    if unpicklable_global(error) is None:
+        vars(error)["_allhands_global"] = name
+        error.add_note(f"in the global {name!r}")
+
+
+def unpicklable_global(error: BaseException | None) -> str | None:
+    """Return the name of the global that `error` was blamed on."""
+    return None if error is None else vars(error).get("_allhands_global")
+
+
+def result_pickling_error(error: Exception) -> Exception:
+    """Like `pickling_error`, for a task's result. The mark travels with the error."""
+    refusal = pickling_error("the result of the task", error)
+    vars(refusal)["_allhands_is_of_result"] = True
+    return refusal
+
+
+def is_result_pickling_error(error: BaseException) -> bool:
+    return "_allhands_is_of_result" in vars(error)
+
+
 def pickling_error(what: str, error: Exception) -> Exception:
     """Wrap an error from pickling `what` in a `PicklingError` with advice for the user."""
     if isinstance(error, ClusterError):
         return error
-    notes = "".join(
-        f", {note}"
-        for note in getattr(error, "__notes__", ())
-        if note.startswith(GLOBAL_NOTE_PREFIX)
-    )
+    name = unpicklable_global(error)
+    place = "" if name is None else f", in the global {name!r}"
     advice = getattr(error, "advice", None) or (
         "Open files, connections and locks cannot be sent to another process: create them where "
         "they are used"
     )
-    refusal = pickle.PicklingError(f"Could not pickle {what}: {error!r}{notes}. {advice}")
+    refusal = pickle.PicklingError(f"Could not pickle {what}: {error!r}{place}. {advice}")
     refusal.__cause__ = error
     return refusal

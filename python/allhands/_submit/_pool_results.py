@@ -13,6 +13,7 @@ from typing import Any, Generic, Self, TypeAlias, TypeVar
 
 from allhands import _native
 from allhands._errors import RemoteTraceback, TaskCancelledError
+from allhands._serialize._pickling import is_result_pickling_error
 from allhands._submit._pool import Future
 from allhands._submit._unread import Unread
 
@@ -38,7 +39,7 @@ def _as_standard(error: BaseException) -> BaseException:
     cause = error.__cause__
     is_unpicklable = type(error) is pickle.PicklingError
     if isinstance(cause, RemoteTraceback):
-        if is_unpicklable and str(error).startswith("Could not pickle the result"):
+        if is_unpicklable and is_result_pickling_error(error):
             return _MaybeEncodingError(error, "the result")
         error.__cause__ = _RemoteTraceback(str(cause))
     elif is_unpicklable and cause is not None:

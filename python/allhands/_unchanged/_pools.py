@@ -7,7 +7,7 @@ from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 from allhands import _futures, _process_pool, _user_code
-from allhands._serialize._pickling import GLOBAL_NOTE_PREFIX
+from allhands._serialize._pickling import unpicklable_global
 from allhands._shipping import _library_globals
 from allhands._submit import _warnings
 from allhands._submit._pool import FuturePool, executor_pools
@@ -57,8 +57,7 @@ class Executor(_futures.Executor):
 
     def _refuse(self, is_awaited: bool, error: Exception) -> None:
         """Raise at once if a standard pool might have run the call: nothing expects its failure."""
-        notes = getattr(error.__cause__, "__notes__", ())
-        is_in_global = any(note.startswith(GLOBAL_NOTE_PREFIX) for note in notes)
+        is_in_global = unpicklable_global(error.__cause__) is not None
         if not (is_in_global or getattr(error.__cause__, "needs_same_machine", False)):
             super()._refuse(is_awaited, error)
             return

@@ -422,7 +422,8 @@ fn out_of_memory_cause(cause: &Cause, took: MemorySize, total: MemorySize) -> Ca
     };
     let why = format!(
         "memory ran out when the task had taken {took}; its worker has {total} for all processes. \
-         Use the `resources` option to declare how much memory the task needs\n{output}"
+         Declare how much memory the task needs, with the option `resources` or the flag \
+         `--memory`\n{output}"
     );
     Cause::ExecutorDied { signal: Some(9), exit: None, stderr_tail: why.trim().into(), deaths: 1 }
 }

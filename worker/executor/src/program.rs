@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use allhands_common::function::FunctionName;
 use allhands_common::id::{BatchId, TaskId};
+use allhands_common::segment::EXTENSION_CODEC;
 
 /// The codec of a segment's values. It is stored as one byte of the segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -15,7 +16,7 @@ use allhands_common::id::{BatchId, TaskId};
 pub enum Codec {
     /// bincode with integers of fixed size. Python's extension uses it, and releases up to 0.1.1
     /// stored Rust's values in it.
-    Bincode = 1,
+    Bincode = EXTENSION_CODEC,
     /// CBOR, in which releases up to 0.1.1 stored the values that bincode cannot hold.
     Cbor = 2,
     /// The canonical form of a value, for the cache key of a call. It is never sent and cannot be

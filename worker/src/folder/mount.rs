@@ -162,7 +162,7 @@ impl Mounter {
         let Some(device) = device? else {
             let mut said = String::new();
             stderr.map(|mut stderr| stderr.read_to_string(&mut said)).transpose()?;
-            return Err(io::Error::other(said.trim().trim_start_matches("allhands: ")));
+            return Err(io::Error::other(said.trim()));
         };
         Ok((holder, device))
     }

@@ -248,7 +248,7 @@ impl DaemonLaunch {
             ),
             Ok(ended) => {
                 let said = String::from_utf8_lossy(&ended.stderr);
-                PathMode::Relocated(format!("it {}", said.trim().trim_start_matches("allhands: ")))
+                PathMode::Relocated(format!("it {}", said.trim()))
             }
             Err(error) => PathMode::Relocated(format!("it cannot try a mount namespace: {error}")),
         }

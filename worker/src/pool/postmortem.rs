@@ -68,7 +68,7 @@ pub(super) fn cause_of_death(
         // Not every kernel counts its kills, and daemons such as earlyoom kill too.
         None if was_killed && !is_out_of_memory => format!(
             "memory may have run out: the worker has {:.1} GiB for all its tasks. \
-             Declare with `resources` how much a task needs",
+             Declare how much a task needs, with the option `resources` or the flag `--memory`",
             machine::memory_bytes() as f64 / f64::from(1 << 30)
         ),
         None if was_ready || is_out_of_memory => String::new(),

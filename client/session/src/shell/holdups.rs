@@ -2,7 +2,7 @@
 
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::holdup::{Holdup, Preparation};
-use allhands_common::wire::note::{Note, TaskMessage};
+use allhands_common::wire::note::{Line, Note, TaskMessage};
 
 use crate::notice::notice;
 use crate::program::SCRIPT;
@@ -36,9 +36,7 @@ impl Holdups {
     /// Whether `note` is the leader's later notice of a queued job, and says nothing new.
     pub(super) fn is_repeated_by(&self, note: &Note) -> bool {
         self.shown.iter().any(|shown| match (shown, &note.said) {
-            (Holdup::Queued(text), TaskMessage::Line(line)) => {
-                line.text.strip_prefix("allhands: ") == Some(text)
-            }
+            (Holdup::Queued(text), TaskMessage::Line(line)) => *line == Line::notice(text),
             _ => false,
         })
     }

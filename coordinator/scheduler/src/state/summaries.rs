@@ -14,7 +14,7 @@ use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::segment::{ERROR, Segment, is_value};
+use allhands_common::segment::{ERROR, EXTENSION_CODEC, Segment, is_value};
 use allhands_common::wire::admin::{JOBS_SHOWN_MAX, truncate_name};
 use allhands_common::wire::history::{self, Counts, Error, Summary, truncate_text};
 use allhands_common::wire::report::Report;
@@ -238,8 +238,8 @@ pub(crate) fn describe_error(task: TaskId, function: &str, outcomes: &Segment, r
     let cause: String = match decode_cause(outcomes, row) {
         Some(cause) => cause.to_string(),
         None if returned.is_empty() => "returned an error, whose text was not kept".into(),
-        // Languages with exceptions send a text that already says what happened.
-        None if returned.starts_with("raised ") => returned.into(),
+        // Python sends a text that already says what happened: "raised ValueError".
+        None if outcomes.codec() == EXTENSION_CODEC => returned.into(),
         None => format!("returned an error: {returned}"),
     };
     Error { task, call: truncate_text(call), cause: truncate_text(&cause) }

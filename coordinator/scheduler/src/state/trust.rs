@@ -44,7 +44,7 @@ impl Trust {
         match change {
             TrustChange::AddToken { created_at, .. } => {
                 let live = self.tokens.values().filter(|token| token.expires_at > *created_at);
-                room(live.count(), TOKENS_MAX, "tokens")
+                room(live.count(), TOKENS_MAX, "tokens: revoke some")
             }
             TrustChange::RemoveToken { id } => {
                 self.tokens.get(id).map(|_| ()).ok_or(TrustError::UnknownToken)
@@ -75,7 +75,7 @@ impl Trust {
                 {
                     return Err(TrustError::NameTaken { name: name.clone(), role: *role });
                 }
-                room(self.identities.len(), IDENTITIES_MAX, "identities")
+                room(self.identities.len(), IDENTITIES_MAX, "identities: revoke some")
             }
             TrustChange::Revoke { name } if self.revoked.contains_key(name) => Ok(()),
             TrustChange::Revoke { .. } => {

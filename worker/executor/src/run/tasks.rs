@@ -24,7 +24,7 @@ use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::log_filter::FilterQuestion;
-use allhands_common::wire::note::{Level, Line, PRINTED_FIELD};
+use allhands_common::wire::note::Line;
 use allhands_os::cell::{Running, monotonic_us};
 use allhands_os::own_threads;
 use bytes::Bytes;
@@ -538,7 +538,7 @@ pub(crate) fn flush_lines() {
 
 /// Prints a notice on the standard error of the program whose task this thread acts for.
 pub fn print_notice(text: &str) {
-    let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
+    let line = Line::notice(text);
     if let (Ok(task), Some(executor)) = (owning_task(), EXECUTOR.get()) {
         executor.notes.push_line(executor, task, line);
     }

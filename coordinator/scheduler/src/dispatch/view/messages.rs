@@ -18,9 +18,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{
-    Allowance, LOOKUPS_FIELD, Level, Line, Note, PRINTED_FIELD, TaskMessage,
-};
+use allhands_common::wire::note::{Allowance, LOOKUPS_FIELD, Line, Note, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
@@ -154,8 +152,7 @@ impl TaskMessages {
         attempt: AttemptId,
         text: &str,
     ) {
-        let line =
-            Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
+        let line = Line::notice(text);
         self.pending_notices.push((job, Note { task, attempt, said: TaskMessage::Line(line) }));
     }
 
