@@ -274,6 +274,7 @@ impl State {
 
     fn apply_command(&mut self, command: Command, out: &mut Vec<Effect>) {
         match command {
+            // Sessions.
             Command::OpenSession { session, owner } => self.open_session(session, owner, out),
             Command::CloseSession { session } => {
                 self.discard_parked(session, out);
@@ -281,14 +282,9 @@ impl State {
             }
             Command::ParkSession { session } => self.park_session(session, out),
             Command::ResumeSession { session } => self.resume_session(session, out),
-            Command::Rescue { blob, is_kept } => {
-                match is_kept {
-                    true => self.rescued_blobs.insert(blob),
-                    false => self.rescued_blobs.remove(&blob),
-                };
-                out.push(Effect::RescueChanged { blob, is_kept });
-            }
-            Command::Lineage(change) => self.change_lineage(change, out),
+            Command::Lease { session, ms } => self.set_lease(session, ms),
+
+            // Jobs.
             Command::OpenJob {
                 session,
                 request,
@@ -297,18 +293,19 @@ impl State {
                 name,
                 detached_retention_ms,
             } => {
-                self.open_job(
-                    session,
-                    request,
-                    low_water_mark,
-                    NewJob { program, name, detached_retention_ms },
-                    out,
-                );
+                let job = NewJob { program, name, detached_retention_ms };
+                self.open_job(session, request, low_water_mark, job, out);
             }
             Command::AttachJob { session, request, job } => {
                 self.attach_job(session, request, job, out);
             }
             Command::ExpireJob { job } => self.expire_job(job, out),
+            Command::Persist { session, job, blobs } => {
+                self.persist_inputs(session, job, blobs, out)
+            }
+            Command::Driver { scope, change } => self.change_driver(scope, change, out),
+
+            // Calls arrive.
             Command::OpenBatch {
                 session,
                 batch,
@@ -337,6 +334,8 @@ impl State {
                     sealed,
                     dependencies: &dependencies,
                 };
+
+                // A client sends its open batches again to each new leader.
                 if self.open_batch(session, batch, new, out) {
                     self.add_driver(batch);
                     self.add_initial_tasks(batch, first, out);
@@ -348,16 +347,12 @@ impl State {
                 self.append_to_batch(batch, first, tasks, segment.bytes, &dependencies, out);
             }
             Command::Seal { batch, tasks } => self.seal(batch, tasks, out),
-            Command::Acknowledge(batches) => {
-                for (batch, segments) in batches {
-                    self.acknowledge_outcomes(batch, segments, out);
-                }
-            }
-            Command::Stop { batch, remaining_failure } => {
-                self.stop_with_forwards(batch, remaining_failure, out);
-            }
-            Command::StopJob { job, remaining_failure } => {
-                self.stop_job(job, &remaining_failure, out);
+            Command::Call { worker, child } => self.open_child_batch(worker, child, out),
+            Command::Forward { task } => self.merge_deferred_call(task, out),
+
+            // Tasks start and end.
+            Command::Start { batch, attempt, worker, range } => {
+                self.record_start(batch, StartedRange { attempt, worker, range }, out);
             }
             Command::Finish {
                 batch,
@@ -371,21 +366,18 @@ impl State {
                 is_known_attempt,
             } => {
                 if !self.refuse_stale_reader(batch, range, attempt, out) {
+                    let outcomes = segment.bytes;
                     if is_known_attempt {
                         let run = FinishedAttempt { attempt, task_us, finished_at_ms };
-                        self.publish_to_cache(
-                            batch,
-                            range,
-                            &segment.bytes,
-                            &dependencies,
-                            run,
-                            out,
-                        );
+                        self.publish_to_cache(batch, range, &outcomes, &dependencies, run, out);
                     }
-                    let by = SurvivingChildren::FromAttempt(attempt);
-                    self.accept_outcomes(batch, range, segment.bytes, &dependencies, by, out);
+
+                    let children = SurvivingChildren::FromAttempt(attempt);
+                    self.accept_outcomes(batch, range, outcomes, &dependencies, children, out);
                     self.note_run_time(batch, range, task_us, out);
                 }
+
+                // The worker keeps even refused outcomes until it is told this.
                 self.confirm_report(batch, attempt, worker, range, out);
             }
             Command::Fail { batch, range, failed } => self.fail_tasks(batch, range, &failed, out),
@@ -393,17 +385,21 @@ impl State {
                 self.count_try(batch, index, attempt, reason, not_before, out);
                 self.end_driver_attempt(batch, Some(attempt), out);
             }
-            Command::Start { batch, attempt, worker, range } => {
-                self.record_start(batch, StartedRange { attempt, worker, range }, out);
-            }
-            Command::JoinWorker { worker, boot, name, resources } => {
-                self.workers.insert(worker, WorkerRecord { boot, name, resources });
-                out.push(Effect::RosterChanged { worker, present: true });
-            }
-            Command::LeaveWorker { worker } => {
-                if self.workers.remove(&worker).is_some() {
-                    out.push(Effect::RosterChanged { worker, present: false });
+            Command::Acknowledge(batches) => {
+                for (batch, segments) in batches {
+                    self.acknowledge_outcomes(batch, segments, out);
                 }
+            }
+
+            // Cancellations.
+            Command::Stop { batch, remaining_failure } => {
+                self.stop_with_forwards(batch, remaining_failure, out);
+            }
+            Command::StopJob { job, remaining_failure } => {
+                self.stop_job(job, &remaining_failure, out);
+            }
+            Command::StopProgram { job, remaining_failure, grace_ms } => {
+                self.stop_program(job, remaining_failure, grace_ms, out);
             }
             Command::CancelTasks { batch, range, failed } => {
                 self.cancel_tasks(batch, range, &failed, out);
@@ -411,22 +407,25 @@ impl State {
             Command::CancelGroup { job, group, failed } => {
                 self.cancel_group(job, &group, &failed, out);
             }
+
+            // Large values, and what is needed to make them again.
+            Command::StoreValue(value) => self.store_value(&value, out),
+            Command::DropValues { batch, tasks } => self.drop_values(batch, &tasks, out),
+            Command::Lineage(change) => self.change_lineage(change, out),
+            Command::Rescue { blob, is_kept } => self.set_rescued(blob, is_kept, out),
+
+            // The cache.
             Command::CacheHit { batch, range, segment } => {
                 self.record_as_cache_hits(batch, |state| {
-                    state.accept_outcomes(
-                        batch,
-                        range,
-                        segment.bytes,
-                        &[],
-                        SurvivingChildren::All,
-                        out,
-                    );
+                    let children = SurvivingChildren::All;
+                    state.accept_outcomes(batch, range, segment.bytes, &[], children, out);
                 });
             }
             Command::ReduceCache { owner, selection, limits, request_id } => {
                 if limits == CacheLimits::NONE {
                     self.exclude_from_cache(owner.as_deref(), &selection);
                 }
+
                 let first_later_segment = self.next_segment;
                 out.push(Effect::ReduceCache {
                     owner,
@@ -439,25 +438,42 @@ impl State {
             Command::ImportResults { page, request_id } => {
                 out.push(Effect::ImportResults { page, request_id });
             }
-            Command::Driver { scope, change } => self.change_driver(scope, change, out),
-            Command::StopProgram { job, remaining_failure, grace_ms } => {
-                self.stop_program(job, remaining_failure, grace_ms, out);
+
+            // The cluster itself.
+            Command::JoinWorker { worker, boot, name, resources } => {
+                self.add_worker(worker, WorkerRecord { boot, name, resources }, out);
             }
-            Command::Lease { session, ms } => {
-                if self.sessions.contains_key(&session) {
-                    self.leases.insert(session, ms);
-                }
-            }
+            Command::LeaveWorker { worker } => self.remove_worker(worker, out),
             Command::Trust(change) => self.change_trust(change, out),
             Command::RaiseProtocol { protocol } => self.raise_protocol(protocol),
-            Command::StoreValue(value) => self.store_value(&value, out),
-            Command::DropValues { batch, tasks } => self.drop_values(batch, &tasks, out),
             Command::Clock { clock_ms } => self.set_clock(clock_ms),
-            Command::Persist { session, job, blobs } => {
-                self.persist_inputs(session, job, blobs, out)
-            }
-            Command::Forward { task } => self.merge_deferred_call(task, out),
-            Command::Call { worker, child } => self.open_child_batch(worker, child, out),
+        }
+    }
+
+    fn set_lease(&mut self, session: SessionId, ms: u32) {
+        // Nothing would remove the lease of a session that has ended.
+        if self.sessions.contains_key(&session) {
+            self.leases.insert(session, ms);
+        }
+    }
+
+    fn set_rescued(&mut self, blob: BlobRef, is_kept: bool, out: &mut Vec<Effect>) {
+        if is_kept {
+            self.rescued_blobs.insert(blob);
+        } else {
+            self.rescued_blobs.remove(&blob);
+        }
+        out.push(Effect::RescueChanged { blob, is_kept });
+    }
+
+    fn add_worker(&mut self, worker: WorkerId, record: WorkerRecord, out: &mut Vec<Effect>) {
+        self.workers.insert(worker, record);
+        out.push(Effect::RosterChanged { worker, present: true });
+    }
+
+    fn remove_worker(&mut self, worker: WorkerId, out: &mut Vec<Effect>) {
+        if self.workers.remove(&worker).is_some() {
+            out.push(Effect::RosterChanged { worker, present: false });
         }
     }
 }
