@@ -14,7 +14,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
-use allhands_common::id::{ExecutorId, JobId, WorkerId};
+use allhands_common::id::{ExecutorId, JobId};
 use allhands_common::limit::{DRAIN_TRANSFER_TIMEOUT_MS, PIN_GRACE_MS, WORKER_RESULT_BATCHES_MAX};
 use allhands_common::net::spawn::LocalBoxFuture;
 use allhands_common::time::Instant;
@@ -145,48 +145,43 @@ async fn run_until(
         slot_updates,
     } = config;
     raise_open_file_limit(agent.resources.cpus);
-    let trees = match (&launch, &data_plane) {
-        (Launch::Daemon(stored), Some(data_plane)) => {
-            let directory = stored.programs_dir.with_file_name("trees");
-            let trees = Trees::open(
-                &directory,
-                data_plane.fetcher(),
-                stored.users.clone(),
-                stored.path_mode.clone(),
-                Folders::new(stored.workspaces_dir(), stored.mounter.clone().ok()),
-                &agent,
-            );
-            Some(Rc::new(trees.map_err(RunError::Programs)?))
-        }
-        (Launch::Embedded(_), _) | (_, None) => None,
+
+    // What gives a task its program and its files.
+    let trees = open_trees(&launch, data_plane.as_ref(), &agent).map_err(RunError::Programs)?;
+    let programs_dir = match &launch {
+        Launch::Daemon(stored) => Some(stored.programs_dir.clone()),
+        Launch::Embedded(_) => None,
     };
-    let (store, modes) = match &launch {
-        Launch::Embedded(_) => (None, Vec::new()),
-        Launch::Daemon(stored) => {
-            let files = stored.mounter.clone().map_or_else(FileMode::Copied, |_| FileMode::Mounted);
-            let paths = Measurement::Paths(stored.path_mode.clone());
-            let modes = vec![paths, Measurement::Files(files), Measurement::MakesSaves];
-            (Some(stored.programs_dir.clone()), modes)
-        }
-    };
+    let fetcher = data_plane.as_ref().map(DataPlane::fetcher);
+    let programs = Programs::open(programs_dir, agent.platform.clone(), fetcher)
+        .map_err(RunError::Programs)?;
+
+    // What the worker tells others.
+    let modes = modes_of(&launch);
+    let meter = Meter::new(&launch);
     let forwarder = Rc::new(match &data_plane {
         Some(data_plane) => OutputForwarder::for_daemon(data_plane.to_leader()),
         None => OutputForwarder::InProcess(Printer::start().map_err(RunError::Printer)?),
     });
-    let programs =
-        Programs::open(store, agent.platform.clone(), data_plane.as_ref().map(DataPlane::fetcher));
-    let programs = programs.map_err(RunError::Programs)?;
-    let disk_faults =
-        data_plane.as_ref().map(|it| disk::watch(it.fetcher().store().clone(), scratch.clone()));
-    let worker: WorkerId = agent.worker;
-    let shared = blobs.clone();
-    let meter = Meter::new(&launch);
-    let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
+    let disk_faults = data_plane
+        .as_ref()
+        .map(|data_plane| disk::watch(data_plane.fetcher().store().clone(), scratch.clone()));
+
+    // What runs the tasks.
+    let pool = PoolConfig {
+        worker: agent.worker,
+        launch,
+        directory: scratch.clone(),
+        output,
+        blobs: blobs.clone(),
+    };
     let (mut pool, executor_events) =
         Pool::new(pool).map_err(|source| RunError::Pool { directory: scratch, source })?;
     pool.trees = trees.clone();
-    pool.credentials = data_plane.as_ref().map(|it| Credentials::new(it.to_leader()));
+    pool.credentials = data_plane.as_ref().map(DataPlane::to_leader).map(Credentials::new);
     pool.forwarder = Some(Rc::clone(&forwarder));
+
+    // The session starts last, so that a worker which cannot run never joins.
     let shell = Shell {
         trees,
         forwarder,
@@ -219,6 +214,32 @@ async fn run_until(
         refusals: Vec::new(),
     };
     shell.run(shutdown).await
+}
+
+/// Opens the copies of programs' files. An embedded cluster needs none.
+fn open_trees(
+    launch: &Launch,
+    data_plane: Option<&DataPlane>,
+    agent: &AgentConfig,
+) -> io::Result<Option<Rc<Trees>>> {
+    let (Launch::Daemon(stored), Some(data_plane)) = (launch, data_plane) else { return Ok(None) };
+    let trees = Trees::open(
+        &stored.programs_dir.with_file_name("trees"),
+        data_plane.fetcher(),
+        stored.users.clone(),
+        stored.path_mode.clone(),
+        Folders::new(stored.workspaces_dir(), stored.mounter.clone().ok()),
+        agent,
+    )?;
+    Ok(Some(Rc::new(trees)))
+}
+
+/// How the worker provides programs' files, as it tells each leader.
+fn modes_of(launch: &Launch) -> Vec<Measurement> {
+    let Launch::Daemon(stored) = launch else { return Vec::new() };
+    let files = stored.mounter.clone().map_or_else(FileMode::Copied, |_| FileMode::Mounted);
+    let paths = stored.path_mode.clone();
+    vec![Measurement::Paths(paths), Measurement::Files(files), Measurement::MakesSaves]
 }
 
 fn raise_open_file_limit(slots: u32) {
@@ -583,148 +604,124 @@ impl Shell {
                 self.refusals = causes;
                 None
             }
-            SessionEvent::Received(ToWorker::ProgramPiece { program, piece, bytes }) => {
+            SessionEvent::Received(message) => self.handle_leader_message(message),
+        }
+    }
+
+    /// Gives a message to the part of the worker that it is for. Returns what the agent must know.
+    fn handle_leader_message(&mut self, message: ToWorker) -> Option<AgentEvent> {
+        match message {
+            // For the programs and their files.
+            ToWorker::ProgramPiece { program, piece, bytes } => {
                 self.programs.deliver(program, LeaderMessage::Piece(piece, bytes.bytes));
-                None
             }
-            SessionEvent::Received(ToWorker::ProgramHolders { program, worker, relay }) => {
+            ToWorker::ProgramHolders { program, worker, relay } => {
                 self.programs.deliver(program, LeaderMessage::Holders(Holders { worker, relay }));
-                None
             }
-            SessionEvent::Received(ToWorker::ProgramUnknown { program }) => {
+            ToWorker::ProgramUnknown { program } => {
                 self.programs.deliver(program, LeaderMessage::Unknown);
-                None
             }
-            SessionEvent::Received(ToWorker::Tree(job, received)) => {
-                self.handle_tree_message(job, received);
-                None
+            ToWorker::Tree(job, received) => self.handle_tree_message(job, received),
+
+            // For executors.
+            ToWorker::FilterAnswer(answer) => self.pool.deliver_filter_answer(answer),
+            ToWorker::Credential { request, credential } => {
+                let credentials = self.pool.credentials.as_ref()?;
+                credentials.deliver(request, *credential, &self.session.reached_addresses());
             }
-            SessionEvent::Received(ToWorker::FilterAnswer(answer)) => {
-                self.pool.deliver_filter_answer(answer);
-                None
+
+            // For the data plane, which an embedded cluster lacks.
+            ToWorker::Holders { blob, holders } => {
+                self.data_plane.as_ref()?.handle_holders(blob, holders);
             }
-            SessionEvent::Received(ToWorker::Holders { blob, holders }) => {
-                if let Some(data_plane) = &self.data_plane {
-                    data_plane.handle_holders(blob, holders);
-                }
-                None
+            ToWorker::SourceChanged { blob, path } => {
+                self.data_plane.as_ref()?.handle_source_changed(blob, path);
             }
-            SessionEvent::Received(ToWorker::SourceChanged { blob, path }) => {
-                if let Some(data_plane) = &self.data_plane {
-                    data_plane.handle_source_changed(blob, path);
-                }
-                None
-            }
-            SessionEvent::Received(ToWorker::BlobLost(blob)) => {
-                if let Some(data_plane) = &self.data_plane {
-                    data_plane.handle_loss(blob);
-                }
-                None
-            }
-            SessionEvent::Received(ToWorker::Credential { request, credential }) => {
-                if let Some(credentials) = &self.pool.credentials {
-                    credentials.deliver(request, *credential, &self.session.reached_addresses());
-                }
-                None
-            }
-            SessionEvent::Received(ToWorker::Revoked(names)) => {
-                if let Some(data_plane) = &self.data_plane {
-                    data_plane.add_revocations(names);
-                }
-                None
-            }
-            SessionEvent::Received(ToWorker::Grants(grants)) => {
-                if let Some(data_plane) = &self.data_plane {
-                    data_plane.set_grants(grants);
-                }
-                None
-            }
-            SessionEvent::Received(ToWorker::Drain { immediately }) => {
+            ToWorker::BlobLost(blob) => self.data_plane.as_ref()?.handle_loss(blob),
+            ToWorker::BlobWanted { requester } => self.data_plane.as_ref()?.dial(requester),
+            ToWorker::Revoked(names) => self.data_plane.as_ref()?.add_revocations(names),
+            ToWorker::Grants(grants) => self.data_plane.as_ref()?.set_grants(grants),
+
+            ToWorker::Drain { immediately } => {
                 tracing::info!(
                     now = immediately,
                     "draining (taking no new tasks), as an operator has asked"
                 );
                 self.must_exit |= immediately;
-                Some(self.drain())
+                return Some(self.drain());
             }
-            SessionEvent::Received(ToWorker::BlobWanted { requester }) => {
-                if let Some(data_plane) = &self.data_plane {
-                    data_plane.dial(requester);
+
+            // For the agent, after the shell has done its part.
+            ToWorker::Registered { .. } => {
+                self.handle_registration();
+                return Some(AgentEvent::Leader(message));
+            }
+            ToWorker::Orders { ref orders, .. } => {
+                for order in orders {
+                    self.apply_order(order);
                 }
-                None
+                return Some(AgentEvent::Leader(message));
             }
-            SessionEvent::Received(message) => {
-                match &message {
-                    ToWorker::Registered { .. } => {
-                        // The log of an embedded cluster is its program's.
-                        if !std::mem::replace(&mut self.joined, true) && self.data_plane.is_some() {
-                            tracing::info!("joined the cluster");
-                        }
-                        self.resend_requests();
-                        self.blobs.begin_registration();
-                        let grace = Duration::from_millis(PIN_GRACE_MS);
-                        self.keep_list_expires_at = Some(tokio::time::Instant::now() + grace);
-                    }
-                    ToWorker::Orders { orders, .. } => {
-                        for order in orders {
-                            self.apply_order(order);
-                        }
-                    }
-                    ToWorker::Jobs(jobs) => {
-                        self.pool.retain_jobs(jobs);
-                        if let Some(links) = self.forwarder.links() {
-                            links.retain_jobs(jobs);
-                        }
-                    }
-                    ToWorker::NoLink { job } => {
-                        if let Some(links) = self.forwarder.links() {
-                            links.mark_disconnected(*job);
-                        }
-                    }
-                    // Report the modes now: this message comes once, and only from leaders that
-                    // understand measurements.
-                    ToWorker::AllowDirect => {
-                        self.session
-                            .send(FromWorker::Measured(self.modes.iter().cloned().collect()));
-                    }
-                    // Report the batches again, because the registration may not have had room for
-                    // all.
-                    ToWorker::Reader(ToReader::Allow) => {
-                        for some in self.pool.batches().chunks(WORKER_RESULT_BATCHES_MAX) {
-                            self.session.send(FromWorker::HoldsResults(some.to_vec()));
-                        }
-                    }
-                    ToWorker::Dismiss if self.is_on_demand => {
-                        tracing::info!("stopping, because the cluster is shutting down");
-                        self.must_exit = true;
-                    }
-                    ToWorker::Dismiss
-                    | ToWorker::Reader(_)
-                    | ToWorker::Partner(..)
-                    | ToWorker::WantValues(_)
-                    | ToWorker::MayLeave
-                    | ToWorker::WantInventory
-                    | ToWorker::Drain { .. }
-                    | ToWorker::Leader { .. }
-                    | ToWorker::ProgramPiece { .. }
-                    | ToWorker::BlobWanted { .. }
-                    | ToWorker::ProgramUnknown { .. }
-                    | ToWorker::ProgramHolders { .. }
-                    | ToWorker::SourceChanged { .. }
-                    | ToWorker::BlobLost(_)
-                    | ToWorker::Credential { .. }
-                    | ToWorker::Grants(_)
-                    | ToWorker::Revoked(_)
-                    | ToWorker::Members(_)
-                    | ToWorker::CaptureStacks(_)
-                    | ToWorker::Arguments(_)
-                    | ToWorker::Tree(..)
-                    | ToWorker::FilterAnswer(_)
-                    | ToWorker::Holders { .. } => {}
+            ToWorker::Jobs(ref jobs) => {
+                self.pool.retain_jobs(jobs);
+                if let Some(links) = self.forwarder.links() {
+                    links.retain_jobs(jobs);
                 }
-                Some(AgentEvent::Leader(message))
+                return Some(AgentEvent::Leader(message));
             }
+            ToWorker::NoLink { job } => {
+                if let Some(links) = self.forwarder.links() {
+                    links.mark_disconnected(job);
+                }
+                return Some(AgentEvent::Leader(message));
+            }
+            ToWorker::AllowDirect => {
+                // Each leader sends this once, so each learns the modes.
+                self.session.send(FromWorker::Measured(self.modes.iter().cloned().collect()));
+                return Some(AgentEvent::Leader(message));
+            }
+            ToWorker::Reader(ToReader::Allow) => {
+                // Report the batches again, because the registration may not have had room for all.
+                for some in self.pool.batches().chunks(WORKER_RESULT_BATCHES_MAX) {
+                    self.session.send(FromWorker::HoldsResults(some.to_vec()));
+                }
+                return Some(AgentEvent::Leader(message));
+            }
+            ToWorker::Dismiss if self.is_on_demand => {
+                tracing::info!("stopping, because the cluster is shutting down");
+                self.must_exit = true;
+                return Some(AgentEvent::Leader(message));
+            }
+
+            // For the agent alone.
+            ToWorker::Dismiss
+            | ToWorker::Reader(_)
+            | ToWorker::Partner(..)
+            | ToWorker::WantValues(_)
+            | ToWorker::MayLeave
+            | ToWorker::WantInventory
+            | ToWorker::Leader { .. }
+            | ToWorker::Members(_)
+            | ToWorker::CaptureStacks(_)
+            | ToWorker::Arguments(_) => return Some(AgentEvent::Leader(message)),
         }
+        None
+    }
+
+    /// Starts afresh with a leader that has accepted this worker.
+    fn handle_registration(&mut self) {
+        // The log of an embedded cluster is its program's.
+        if !self.joined && self.data_plane.is_some() {
+            tracing::info!("joined the cluster");
+        }
+        self.joined = true;
+        self.resend_requests();
+
+        // The new leader needs time to learn which blobs are needed. Until then, those that the
+        // last one has asked for must not be evicted.
+        self.blobs.begin_registration();
+        let grace = Duration::from_millis(PIN_GRACE_MS);
+        self.keep_list_expires_at = Some(tokio::time::Instant::now() + grace);
     }
 
     /// Carries out the part of an order that concerns blobs and samples. The agent handles the
