@@ -4,6 +4,10 @@
 //! in `'{}'` it undoes the quoting. So where quotes hold one word, we keep the value as text
 //! instead. But those stray quotes are what protects it in `sh -c "{}"`, so they stay wherever the
 //! word may be read as code.
+//!
+//! No rule for that is exact: `convert "{}"` and `tool "{}"` differ only in what the program does
+//! with its argument. Both get the value as one word, as they would from a bare `{}`. The lists
+//! below add GNU parallel's protection for the programs that are known to run that word.
 
 use crate::parallel::scan::SHELLS_MAX;
 use crate::parallel::scan::lexer::{Item, Redirection, Simple, lex};
