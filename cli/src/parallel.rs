@@ -6,18 +6,18 @@
 //! | `feed` | reads those on a thread, and leaves out the ones that the `joblog` has |
 //! | `shell`, `scan` | find the user's shell and its functions, and what a command's text names |
 //! | `requirements` | finds what must travel, and refuses what cannot work on a cluster |
-//! | `needs` | decides when commands need other tools or a newer version of the folder |
+//! | `batch_setup` | decides when commands need other tools or a newer version of the folder |
 //! | `batches` | sends the commands, and receives what has become of them |
 //! | `report`, `halt` | print and log that, and decide when to stop and with which status |
 //! | `task` | is the executor, which the worker's own `allhands` runs |
 //! | `outline` | tells `allhands run` what a line needs that is its program |
 
+mod batch_setup;
 mod batches;
 mod feed;
 mod halt;
 mod joblog;
 mod line;
-mod needs;
 mod outline;
 mod report;
 mod requirements;
@@ -47,11 +47,11 @@ use crate::args::parallel::{self as flags, LineArgs, Stop};
 use crate::invocation::Invocation;
 use crate::shutdown::shutdown_signal;
 use crate::{exit, output};
+use batch_setup::BatchSetup;
 use batches::Batches;
 use feed::Feed;
 use joblog::{Done, Joblog, Resume};
 use line::Line;
-use needs::Needs;
 pub(crate) use outline::Outline;
 use report::Report;
 use requirements::APPEND_CURE;
@@ -104,13 +104,13 @@ fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> 
         return Ok(0);
     }
     let template = line.template_text();
-    let mut needs = Needs::new(args, &template)?;
+    let mut setup = BatchSetup::new(args, &template)?;
     let commands = line.into_commands()?;
     let total = commands.total();
     if args.remote_cluster().is_some() && total.is_none_or(|total| total > 1) {
         requirements::check_appends(&template)?;
     }
-    task::describe(&template, needs.is_portable()?, invocation)?;
+    task::describe(&template, setup.is_portable()?, invocation)?;
     let (cluster, limit) = open_cluster(args, total)?;
     // Opening may empty the log, so it comes after all that can be refused.
     let mut log = args.line.joblog.as_deref().map(|path| Joblog::open(path, resume)).transpose()?;
@@ -118,7 +118,7 @@ fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> 
     let mut report = Report::new(args, total, log)?;
     let is_interrupted = watch_signals()?;
     let feed = Feed::start(commands, done)?;
-    let mut batches = Batches::new(args, cluster, limit, needs, total);
+    let mut batches = Batches::new(args, cluster, limit, setup, total);
     let ended = run_commands(feed, &mut batches, &mut report, &is_interrupted);
 
     let has_unfinished = !batches.is_idle();

@@ -72,7 +72,7 @@ pub(crate) struct Tools {
 
 /// What a batch must carry, so that its commands find their tools.
 #[derive(Debug)]
-pub(crate) struct Needs {
+pub(crate) struct Shipment {
     pub(crate) variables: Variables,
     /// Absolute paths that must be among the named files.
     pub(crate) files: Vec<PathBuf>,
@@ -108,7 +108,7 @@ impl Tools {
     }
 
     /// Adds a word that shell text has in the place of a command, unless this machine has no such
-    /// command. Returns whether the needs have changed.
+    /// command. Returns whether the shipment has changed.
     pub(crate) fn add(&mut self, name: &OsStr) -> anyhow::Result<bool> {
         if self.known.contains(name) || BUILTINS.iter().any(|builtin| name == *builtin) {
             return Ok(false);
@@ -156,7 +156,7 @@ impl Tools {
     }
 
     /// What the commands that were added so far need.
-    pub(crate) fn needs(&mut self) -> anyhow::Result<Needs> {
+    pub(crate) fn shipment(&mut self) -> anyhow::Result<Shipment> {
         let mut plan = self.plan.clone();
         let mut variables = Variables::new();
         if let Some(outer) = &self.inheritance {
@@ -169,7 +169,7 @@ impl Tools {
         plan.has_binaries |= self.has_binaries;
         variables.push((ALLHANDS_TOOLS.into(), plan::encode(&plan)?));
         let files = self.files.iter().cloned().collect();
-        Ok(Needs { variables, files, is_portable: !plan.has_binaries })
+        Ok(Shipment { variables, files, is_portable: !plan.has_binaries })
     }
 
     /// A new tree is scanned and laid out anew, so the last one serves until it lacks something.

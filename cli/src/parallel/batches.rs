@@ -18,9 +18,9 @@ use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use anyhow::anyhow;
 
+use super::batch_setup::{Admission, BatchSetup};
 use super::feed::Feed;
 use super::line::Command;
-use super::needs::{Admission, Needs};
 use super::task::{self, Outcome};
 use crate::args::ParallelArgs;
 
@@ -45,7 +45,7 @@ pub(super) struct Ended {
 
 pub(super) struct Batches {
     cluster: Cluster,
-    needs: Needs,
+    setup: BatchSetup,
     options: CallOptions,
     /// Makes `-j` count over all batches.
     call_number: CallNumber,
@@ -89,7 +89,7 @@ impl Batches {
         args: &ParallelArgs,
         cluster: Cluster,
         limit: Option<u32>,
-        needs: Needs,
+        setup: BatchSetup,
         total: Option<u64>,
     ) -> Self {
         let sends_ahead = args.line.halt.is_never();
@@ -104,7 +104,7 @@ impl Batches {
         Self {
             sends_tags: args.line.tag && args.prints_lines(),
             cluster,
-            needs,
+            setup,
             options,
             call_number: CallNumber::default(),
             sends_ahead,
@@ -129,7 +129,7 @@ impl Batches {
         while admitted.len() < room
             && let Some(command) = feed.take().or_else(|error| self.fail(&mut admitted, error))?
         {
-            match self.needs.admit(&command)? {
+            match self.setup.admit(&command)? {
                 Admission::AsBefore => {}
                 Admission::Changed => changes = true,
                 Admission::Later => {
@@ -152,7 +152,7 @@ impl Batches {
         if commands.is_empty() {
             return Ok(());
         }
-        if changes && self.needs.update()? {
+        if changes && self.setup.update()? {
             self.seal();
         }
         let positions = self.sent_count..;
@@ -186,9 +186,9 @@ impl Batches {
         // A file that is written later is for a later line, which begins a batch of its own.
         run.set_writers(Writers::Consumer);
         run.set_total(self.total.take());
-        let instructions = self.needs.instructions();
+        let instructions = self.setup.instructions();
         let label = super::shell::name_of(&instructions.shell).display().to_string();
-        let part = task::function().part(&run, label, self.needs.variables(), instructions)?;
+        let part = task::function().part(&run, label, self.setup.variables(), instructions)?;
         run.update_window();
         Ok(Batch { run, part, sent: HashMap::new(), is_sealed: false })
     }
@@ -258,7 +258,7 @@ impl Batches {
 
     /// Sleeps until there may be an outcome, a new line, or more room.
     pub(super) fn wait(&mut self) {
-        let mut longest = self.needs.until_next_look().unwrap_or(WAIT_MAX).min(WAIT_MAX);
+        let mut longest = self.setup.until_next_look().unwrap_or(WAIT_MAX).min(WAIT_MAX);
         for Batch { run, .. } in &mut self.open {
             if !run.wake_at_outcome(&self.waker) {
                 return;

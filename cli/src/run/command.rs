@@ -126,7 +126,7 @@ impl Program {
     }
 
     fn with(mut self, mut tools: Tools) -> anyhow::Result<Self> {
-        let needs = tools.needs()?;
+        let needs = tools.shipment()?;
         self.variables.extend(needs.variables);
         self.code.extend(needs.files);
         self.is_portable &= needs.is_portable;

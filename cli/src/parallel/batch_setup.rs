@@ -25,7 +25,7 @@ const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The pause after a look is also this many times as long as the look.
 const PAUSE_TO_LOOK_RATIO: u32 = 4;
 
-pub(super) struct Needs {
+pub(super) struct BatchSetup {
     instructions: Instructions,
     /// `None` without a cluster.
     remote: Option<Remote>,
@@ -34,7 +34,7 @@ pub(super) struct Needs {
 /// Whether a command can join the batch of those before it.
 pub(super) enum Admission {
     AsBefore,
-    /// It can be sent after [`Needs::update`].
+    /// It can be sent after [`BatchSetup::update`].
     Changed,
     /// It needs a look at the folder, for which it is too early.
     Later,
@@ -49,7 +49,7 @@ struct Remote {
     variables: Variables,
 }
 
-impl Needs {
+impl BatchSetup {
     /// `template` is the line's command, with its replacement strings.
     pub(super) fn new(args: &ParallelArgs, template: &[u8]) -> anyhow::Result<Self> {
         check_template(template)?;
@@ -89,7 +89,7 @@ impl Needs {
     pub(super) fn is_portable(&mut self) -> anyhow::Result<bool> {
         self.remote
             .as_mut()
-            .map_or(Ok(true), |remote| Ok(remote.requirements.tools.needs()?.is_portable))
+            .map_or(Ok(true), |remote| Ok(remote.requirements.tools.shipment()?.is_portable))
     }
 
     /// The variables of a batch, as of the last [`Self::update`].
@@ -118,7 +118,7 @@ impl Needs {
     /// Looks at the folder and the tools. Returns whether the batch's variables have changed.
     pub(super) fn update(&mut self) -> anyhow::Result<bool> {
         let Some(remote) = &mut self.remote else { return Ok(false) };
-        let tools = remote.requirements.tools.needs()?;
+        let tools = remote.requirements.tools.shipment()?;
         let mut paths = remote.paths.clone();
         let named = resolved(&[&paths.files[..], &paths.shared].concat())?;
         let files = tools.files.iter().chain(&remote.requirements.scripts);
