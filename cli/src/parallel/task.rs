@@ -6,7 +6,7 @@
 //! the arguments and [`Outcome`] are formats between releases.
 
 mod capture;
-mod leftovers;
+mod lingering;
 mod process;
 
 use std::collections::BTreeMap;

@@ -13,12 +13,11 @@
 //! | `saver`, `warnings` | make each save, and say what it lacks |
 //! | `copies`, `packs`, `worker_store` | copy the files that have changed into blobs |
 //! | `restore` | gives a new start its checkpoints |
-//! | `leftovers` | finds what cannot come back |
+//! | `unsendable` | finds what cannot come back |
 
 mod attempt;
 mod copies;
 mod guard;
-mod leftovers;
 mod packs;
 mod quiet;
 mod reporter;
@@ -27,6 +26,7 @@ mod saver;
 mod schedule;
 mod stop;
 mod surroundings;
+mod unsendable;
 mod uplink;
 mod warnings;
 mod worker_store;
@@ -136,7 +136,7 @@ fn run_program(launch: Launch) -> Ending {
     _ = unobserved(|| supervise(&launch)).inspect_err(fail);
     // Another attempt needs a process with another credential.
     interpreter::retire();
-    Ending { is_in_place: leftovers::workspace_root().is_none() }
+    Ending { is_in_place: unsendable::workspace_root().is_none() }
 }
 
 fn fail(error: &anyhow::Error) {

@@ -18,7 +18,7 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 
 use super::capture::Capture;
-use super::leftovers::{Leftovers, Look};
+use super::lingering::{Activity, LingeringProcesses};
 use crate::process_group::GroupKiller;
 
 /// The time between SIGTERM and SIGKILL. A cancelled task must return within a second.
@@ -120,19 +120,19 @@ fn group_killer() -> io::Result<&'static GroupKiller> {
 impl Running<'_, '_> {
     fn supervise(&mut self, timeout: Option<Duration>) -> anyhow::Result<Try> {
         let cancelled = allhands::context().cancelled();
-        let mut leftovers: Option<Leftovers> = None;
+        let mut lingering: Option<LingeringProcesses> = None;
         let ended = loop {
             let left = timeout.map(|timeout| timeout.saturating_sub(self.begun.elapsed()));
-            let pause = leftovers.as_ref().map_or(CHECK_INTERVAL, Leftovers::pause);
+            let pause = lingering.as_ref().map_or(CHECK_INTERVAL, LingeringProcesses::pause);
             if let Some(status) = self.step(left.unwrap_or(pause).min(pause))? {
                 // From now on, the descriptor would always be ready.
                 self.pidfd = None;
                 let group = Pid::from_child(&self.child);
                 let end = End::of(status);
-                match leftovers.get_or_insert_with(|| Leftovers::of(group)).look() {
-                    Look::Gone => break Try { end, leftover: None },
-                    Look::Resting { name } => break Try { end, leftover: Some(name) },
-                    Look::Busy => {}
+                match lingering.get_or_insert_with(|| LingeringProcesses::of(group)).activity() {
+                    Activity::Gone => break Try { end, leftover: None },
+                    Activity::Resting { name } => break Try { end, leftover: Some(name) },
+                    Activity::Busy => {}
                 }
             }
             if cancelled.is_set() || left == Some(Duration::ZERO) {

@@ -17,12 +17,12 @@ use rustix::process::Signal;
 
 use super::copies::Copies;
 use super::guard::Guard;
-use super::leftovers::{Leftovers, workspace_root};
 use super::packs::Packs;
 use super::reporter::Reporter;
 use super::restore::{Restored, restore};
 use super::saver::{SaveSettings, Saver};
 use super::stop::Stopper;
+use super::unsendable::{UnsendableFiles, workspace_root};
 use super::uplink::Uplink;
 use super::warnings::Warnings;
 use super::worker_store::WorkerStore;
@@ -56,14 +56,14 @@ impl Attempt<'_> {
         let orders = reporter.uplink.report(SaveReport::Listening)?;
 
         // This comes before the checkpoints are restored, whose links are the program's too.
-        let leftovers = Leftovers::find();
+        let unsendable = UnsendableFiles::find();
         let restored = restore(&orders, workspace_root().as_deref())
             .inspect_err(|error| _ = reporter.finish(&[chain(&**error)]))?;
 
         let Finished { end, notices } = match restored.end {
             // An earlier attempt has made the last save, and was lost before it could say so.
             Some(end) => Finished { end, notices: Vec::new() },
-            None => self.run_and_save(restored, &leftovers, reporter)?,
+            None => self.run_and_save(restored, &unsendable, reporter)?,
         };
         reporter.finish(&notices)?;
 
@@ -76,7 +76,7 @@ impl Attempt<'_> {
     fn run_and_save(
         self,
         restored: Restored,
-        leftovers: &Leftovers,
+        unsendable: &UnsendableFiles,
         reporter: &mut Reporter<'_>,
     ) -> anyhow::Result<Finished> {
         let Self { mut command, settings, saver_uplink, restart, warnings_file } = self;
@@ -121,7 +121,7 @@ impl Attempt<'_> {
 
             // Saving must not hold up the end of an attempt that the cluster has given up, so an
             // error ends the process before the scope waits for the thread.
-            run_to_end(&mut command, reporter, leftovers, poll).inspect_err(super::fail)
+            run_to_end(&mut command, reporter, unsendable, poll).inspect_err(super::fail)
         })?;
 
         let end = saver.finish(end)?;
@@ -134,7 +134,7 @@ impl Attempt<'_> {
 fn run_to_end(
     command: &mut Command,
     reporter: &mut Reporter<'_>,
-    leftovers: &Leftovers,
+    unsendable: &UnsendableFiles,
     mut poll: impl FnMut(&mut Reporter<'_>) -> anyhow::Result<Option<Orders>>,
 ) -> anyhow::Result<Finished> {
     // Our own processes must not get the signals that are meant for the program's.
@@ -171,7 +171,7 @@ fn run_to_end(
     } else if let Some(signal) = signal {
         notices.push(describe_death(signal));
     }
-    notices.extend(leftovers.clear_new());
+    notices.extend(unsendable.clear_new());
 
     let status = status.code().or_else(|| Some(128 + signal?)).map_or(1, |code| code as u8);
     let end = ProgramEnd { status, signal: signal.map(|signal| signal as u8), failure: None };

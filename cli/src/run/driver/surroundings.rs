@@ -18,7 +18,7 @@ use allhands_variables::{
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::leftovers::workspace_root;
+use super::unsendable::workspace_root;
 use super::{Executable, Launch};
 use crate::tools::{ALLHANDS, CommandVariables};
 

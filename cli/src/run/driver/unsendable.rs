@@ -16,7 +16,7 @@ use allhands_variables::{ALLHANDS_OUTPUT_PATHS, ALLHANDS_WORKSPACE};
 
 /// What the outputs have that cannot travel.
 #[derive(Debug, Default)]
-pub(super) struct Leftovers {
+pub(super) struct UnsendableFiles {
     /// Each comes with its target if it is a link.
     special: BTreeSet<(PathBuf, Option<PathBuf>)>,
     /// These have been made readable.
@@ -29,7 +29,7 @@ pub(super) fn workspace_root() -> Option<PathBuf> {
     Some(Path::new(&workspace).join(WORKSPACE_ROOT))
 }
 
-impl Leftovers {
+impl UnsendableFiles {
     pub(super) fn find() -> Self {
         let mut found = Self::default();
         if let Some(root) = workspace_root() {

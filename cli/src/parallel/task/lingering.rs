@@ -15,13 +15,13 @@ const REST_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(25);
 
-pub(super) struct Leftovers {
+pub(super) struct LingeringProcesses {
     group: Pid,
     left_at: Instant,
     busy_at: Instant,
 }
 
-pub(super) enum Look {
+pub(super) enum Activity {
     Gone,
     /// One of them works, or has just now.
     Busy,
@@ -31,7 +31,7 @@ pub(super) enum Look {
     },
 }
 
-impl Leftovers {
+impl LingeringProcesses {
     pub(super) fn of(group: Pid) -> Self {
         let now = Instant::now();
         Self { group, left_at: now, busy_at: now }
@@ -41,22 +41,22 @@ impl Leftovers {
         (self.left_at.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX)
     }
 
-    pub(super) fn look(&mut self) -> Look {
+    pub(super) fn activity(&mut self) -> Activity {
         if test_kill_process_group(self.group).is_err() {
-            return Look::Gone;
+            return Activity::Gone;
         }
         // A process that forks and ends between the listing and our look at it hides its child.
         let Some(members) = (0..2).map(|_| self.members()).find(|all| !all.is_empty()) else {
-            return Look::Gone;
+            return Activity::Gone;
         };
         if members.iter().copied().any(proc::is_busy) {
             self.busy_at = Instant::now();
         }
         if self.busy_at.elapsed() < REST_MAX {
-            return Look::Busy;
+            return Activity::Busy;
         }
         let program = members.into_iter().rev().find_map(proc::executable).unwrap_or_default();
-        Look::Resting { name: program.file_name().unwrap_or_default().display().to_string() }
+        Activity::Resting { name: program.file_name().unwrap_or_default().display().to_string() }
     }
 
     /// Without those that have exited, since in a container nobody may ever reap them.
