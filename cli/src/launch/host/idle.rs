@@ -49,7 +49,7 @@ pub(super) async fn wait_until_unneeded(dir: &Path, plan: &Plan) -> anyhow::Resu
             plan.idle_timeout.clamp(UNREACHABLE_TIMEOUT_BOUNDS.0, UNREACHABLE_TIMEOUT_BOUNDS.1),
         ),
     };
-    let mut watch = Watch {
+    let mut monitor = IdleMonitor {
         dir,
         operator: admin_client(dir, plan, name)?,
         has_coordinator,
@@ -59,19 +59,19 @@ pub(super) async fn wait_until_unneeded(dir: &Path, plan: &Plan) -> anyhow::Resu
         has_promised: has_coordinator,
     };
     loop {
-        let reason = watch.wait_for_timeout().await;
-        let has_results = watch.has_promised || kept::state(dir) != KeptResults::None;
+        let reason = monitor.wait_for_timeout().await;
+        let has_results = monitor.has_promised || kept::state(dir) != KeptResults::None;
         if reason == StopReason::NoLeader || !has_results {
             return Ok(reason);
         }
         // The disk of a Slurm job keeps nothing, so there the cluster lasts as long as the job.
-        if !plan.in_step && watch.prepare_to_stop(plan).await {
+        if !plan.in_step && monitor.prepare_to_stop(plan).await {
             return Ok(StopReason::IdleWithResults);
         }
     }
 }
 
-struct Watch<'a> {
+struct IdleMonitor<'a> {
     dir: &'a Path,
     operator: AdminClient,
     has_coordinator: bool,
@@ -83,7 +83,7 @@ struct Watch<'a> {
     has_promised: bool,
 }
 
-impl Watch<'_> {
+impl IdleMonitor<'_> {
     async fn wait_for_timeout(&mut self) -> StopReason {
         let mut last_needed_at = Instant::now();
         let mut unused = Duration::ZERO;

@@ -27,7 +27,7 @@ pub(super) const OPEN_TO_QUIET_RATIO: u32 = 20;
 const LOG_GROWTH_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct QuietDetector {
     root: PathBuf,
     paths: Vec<OsString>,
     quiet_time: Duration,
@@ -49,14 +49,14 @@ struct Entry {
     beginning: Option<(u64, blake3::Hash)>,
 }
 
-impl Watch {
+impl QuietDetector {
     /// What is at `paths` now needs no copy.
     pub(super) fn new(root: PathBuf, paths: Vec<OsString>, quiet_time: Duration) -> Self {
         let (entries, last_change, unsaved_since) = Default::default();
-        let mut watch = Self { root, paths, quiet_time, entries, last_change, unsaved_since };
-        watch.look(Instant::now(), &OpenFiles::new());
-        watch.unsaved_since = None;
-        watch
+        let mut detector = Self { root, paths, quiet_time, entries, last_change, unsaved_since };
+        detector.look(Instant::now(), &OpenFiles::new());
+        detector.unsaved_since = None;
+        detector
     }
 
     /// Returns whether the checkpoints are quiet.

@@ -17,7 +17,7 @@ use allhands_variables::ALLHANDS_WORKSPACE;
 use serde::{Deserialize, Serialize};
 
 use super::copies::{CheckpointCopy, Copies, Omission, OpenFiles, Round, StoredSave};
-use super::quiet::{OPEN_TO_QUIET_RATIO, Watch};
+use super::quiet::{OPEN_TO_QUIET_RATIO, QuietDetector};
 use super::schedule::{Due, Schedule};
 use super::uplink::{Kept, Uplink};
 use super::warnings::{self, Warning, Warnings};
@@ -55,7 +55,7 @@ pub(super) struct Saver<'a> {
     uplink: Uplink<'a>,
     settings: SaveSettings,
     copies: Copies<WorkerStore>,
-    watch: Watch,
+    detector: QuietDetector,
     warnings: Warnings,
     is_in_place: bool,
     /// Whether this attempt has made a save.
@@ -84,8 +84,8 @@ impl<'a> Saver<'a> {
         }
 
         let paths = settings.checkpoints.clone();
-        let watch = Watch::new(root.unwrap_or_default(), paths, settings.quiet_time);
-        Self { uplink, settings, copies, watch, warnings, is_in_place, has_saved: false }
+        let detector = QuietDetector::new(root.unwrap_or_default(), paths, settings.quiet_time);
+        Self { uplink, settings, copies, detector, warnings, is_in_place, has_saved: false }
     }
 
     /// Makes the saves that are due or wanted, until no more orders come.
@@ -95,7 +95,7 @@ impl<'a> Saver<'a> {
         while let Ok(orders) = all_orders.recv() {
             // Orders pile up during a long save, and only the newest hold.
             let orders = all_orders.try_iter().last().unwrap_or(orders);
-            let has_new = self.watch.unsaved_since.is_some();
+            let has_new = self.detector.unsaved_since.is_some();
             let Some(due) = schedule.due(Instant::now(), &orders, has_new) else { continue };
 
             // Copied checkpoints leave this worker only with a save.
@@ -145,8 +145,8 @@ impl<'a> Saver<'a> {
 
         // They are examined even if they are not due, to know since when they have been quiet.
         let open = open_files();
-        let is_quiet = self.watch.look(Instant::now(), &open);
-        let Some(unsaved_since) = self.watch.unsaved_since.filter(|_| are_due) else {
+        let is_quiet = self.detector.look(Instant::now(), &open);
+        let Some(unsaved_since) = self.detector.unsaved_since.filter(|_| are_due) else {
             return false;
         };
 
@@ -157,7 +157,7 @@ impl<'a> Saver<'a> {
         // Before this, a file that stays open may still come to count as quiet.
         let SaveSettings { interval, quiet_time, .. } = self.settings;
         if unsaved_since.elapsed() > interval + (OPEN_TO_QUIET_RATIO + 2) * quiet_time
-            && let Some(path) = self.watch.last_changed_path()
+            && let Some(path) = self.detector.last_changed_path()
         {
             let last_changed = path.into();
             self.warnings.tell(&Warning::RestlessCheckpoints { quiet_time, last_changed });
@@ -167,12 +167,12 @@ impl<'a> Saver<'a> {
 
     /// Returns whether the copies were replaced.
     fn copy_checkpoints(&mut self, open: &OpenFiles, as_of: ClusterTime) -> bool {
-        let checkpoints = Checkpoints { as_of, pages: Vec::new(), layout: self.watch.layout() };
+        let checkpoints = Checkpoints { as_of, pages: Vec::new(), layout: self.detector.layout() };
         let copied = changed_paths().and_then(|mut changed| {
             changed.retain(|file| self.settings.is_checkpoint(&file.path));
             let round = Round { changed: &changed, open, budget: spare_bytes() };
             let is_unchanged = || {
-                self.watch.confirm(Instant::now(), &open_files())
+                self.detector.confirm(Instant::now(), &open_files())
                     || self.settings.quiet_time.is_zero()
             };
             self.copies.copy_checkpoints(checkpoints, round, is_unchanged)
@@ -180,7 +180,7 @@ impl<'a> Saver<'a> {
 
         let why = match copied {
             Ok(CheckpointCopy::Replaced) => {
-                let open: Vec<_> = self.watch.open_for_good().map(Path::to_owned).collect();
+                let open: Vec<_> = self.detector.open_for_good().map(Path::to_owned).collect();
                 if !open.is_empty() {
                     self.warnings.tell(&Warning::OpenCheckpoints(open));
                 }
@@ -217,7 +217,7 @@ impl<'a> Saver<'a> {
 
         // A signal may have torn the checkpoints. A shell reports one as a status above 128.
         let open = OpenFiles::new();
-        let may_be_torn = end.status > 128 && !self.watch.look(Instant::now(), &open);
+        let may_be_torn = end.status > 128 && !self.detector.look(Instant::now(), &open);
 
         // The program needs no more room, so this save may take all.
         let round = Round { changed: &changed, open: &open, budget: u64::MAX };

@@ -16,7 +16,7 @@ use allhands_common::id::BlobId;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::Attributes;
 
-use super::watch::Watch;
+use super::watch::DirectoryEvents;
 use super::{Entry, FileEntry, History, INPUT_ROOTS};
 use crate::attributes;
 use crate::program::manifest_of;
@@ -90,7 +90,7 @@ pub struct Tracker {
     /// For each version, the number of the first file that it adds.
     first_files: Vec<usize>,
     epoch: u32,
-    watch: Option<Watch>,
+    events: Option<DirectoryEvents>,
     /// Where the inputs and their links have led at the last walk, and the paths on the way there.
     resolved_roots: SortedMap<PathBuf, Kind>,
     passed_paths: SortedSet<PathBuf>,
@@ -121,15 +121,15 @@ struct Surveyor<'a> {
 impl Visitor for Surveyor<'_> {
     fn pass(&mut self, path: &Path) {
         if self.tracker.passed_paths.insert(path.into())
-            && let Some((watch, parent)) = self.tracker.watch.as_mut().zip(path.parent())
+            && let Some((events, parent)) = self.tracker.events.as_mut().zip(path.parent())
         {
-            watch.add(parent);
+            events.add(parent);
         }
     }
 
     fn enter(&mut self, directory: &Path) {
-        if let Some(watch) = &mut self.tracker.watch {
-            watch.add(directory);
+        if let Some(events) = &mut self.tracker.events {
+            events.add(directory);
         }
         self.entered.push((directory.into(), self.tracker.whole_directory(directory)));
     }
@@ -189,7 +189,7 @@ impl Tracker {
 
     /// Gives back the kernel's watches, of which a user has only so many.
     pub fn stop_watching(&mut self) {
-        self.watch = None;
+        self.events = None;
     }
 
     /// Returns the version that equals the folder as it is now. Blocks on the disk.
@@ -204,9 +204,9 @@ impl Tracker {
 
     fn add_changes(&mut self, check: Check) -> io::Result<()> {
         let now = scan::wall_clock();
-        let events = self.watch.as_mut().and_then(Watch::take_changes);
+        let events = self.events.as_mut().and_then(DirectoryEvents::take_changes);
         if self.roots.inputs.iter().any(|(_, kind)| *kind != Kind::Empty) {
-            self.watch.get_or_insert_with(Watch::new);
+            self.events.get_or_insert_with(DirectoryEvents::new);
         }
         let events = events.filter(|_| check == Check::Events);
         let survey = events.map(|paths| self.survey_paths(paths)).transpose()?.flatten();

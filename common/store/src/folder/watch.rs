@@ -23,14 +23,14 @@ const EVENTS: WatchFlags = WatchFlags::CREATE
     .union(WatchFlags::CLOSE_WRITE);
 
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct DirectoryEvents {
     /// `None` once a directory could not be watched.
     inotify: Option<OwnedFd>,
     /// All paths that each directory has had. One that it has lost only causes a needless check.
     directories: HashMap<i32, SortedSet<PathBuf>>,
 }
 
-impl Watch {
+impl DirectoryEvents {
     pub(super) fn new() -> Self {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         Self { inotify, directories: HashMap::default() }

@@ -1,4 +1,4 @@
-//! A watch with a clock of the test's own.
+//! A detector with a clock of the test's own.
 
 use std::io::Write;
 
@@ -6,7 +6,7 @@ use super::*;
 
 struct Folder {
     directory: tempfile::TempDir,
-    watch: Watch,
+    detector: QuietDetector,
     now: Instant,
     open: OpenFiles,
 }
@@ -14,8 +14,9 @@ struct Folder {
 impl Folder {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let watch = Watch::new(directory.path().into(), vec!["/".into()], Duration::from_secs(3));
-        Self { directory, watch, now: Instant::now(), open: OpenFiles::new() }
+        let detector =
+            QuietDetector::new(directory.path().into(), vec!["/".into()], Duration::from_secs(3));
+        Self { directory, detector, now: Instant::now(), open: OpenFiles::new() }
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -38,7 +39,7 @@ impl Folder {
         (0..200).find(|second| {
             self.now += Duration::from_secs(1);
             act(self, *second);
-            self.watch.look(self.now, &self.open) && self.watch.confirm(self.now, &self.open)
+            self.detector.look(self.now, &self.open) && self.detector.confirm(self.now, &self.open)
         })
     }
 }
@@ -53,19 +54,19 @@ fn files_of_one_epoch_are_saved_together() {
         _ => {}
     };
     assert_eq!(folder.seconds_until_saved(write), Some(7));
-    assert_eq!(folder.watch.unsaved_since, None);
+    assert_eq!(folder.detector.unsaved_since, None);
 }
 
 #[test]
 fn change_during_the_copy_voids_it() {
     let mut folder = Folder::new();
     folder.write("model", "1");
-    folder.watch.look(folder.now, &folder.open);
+    folder.detector.look(folder.now, &folder.open);
     folder.now += Duration::from_secs(3);
-    assert!(folder.watch.look(folder.now, &folder.open));
+    assert!(folder.detector.look(folder.now, &folder.open));
     folder.write("model", "22");
-    assert!(!folder.watch.confirm(folder.now, &folder.open));
-    assert!(folder.watch.unsaved_since.is_some());
+    assert!(!folder.detector.confirm(folder.now, &folder.open));
+    assert!(folder.detector.unsaved_since.is_some());
 }
 
 #[test]
@@ -90,7 +91,7 @@ fn open_file_is_waited_for_until_it_is_closed() {
     folder.keep_open("model");
     for _ in 0..50 {
         folder.now += Duration::from_secs(1);
-        assert!(!folder.watch.look(folder.now, &folder.open));
+        assert!(!folder.detector.look(folder.now, &folder.open));
     }
     folder.open.clear();
     assert_eq!(folder.seconds_until_saved(|_, _| {}), Some(3));
@@ -104,5 +105,5 @@ fn file_that_stays_open_is_a_log_or_is_reported() {
         folder.keep_open(name);
     }
     assert_eq!(folder.seconds_until_saved(|it, _| it.append("log")), Some(64));
-    assert!(folder.watch.open_for_good().eq([Path::new("/database")]));
+    assert!(folder.detector.open_for_good().eq([Path::new("/database")]));
 }
