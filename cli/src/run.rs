@@ -11,7 +11,7 @@
 //! | `driver` | is the call's function, which the worker's own `allhands` runs |
 //! | `follow` | prints the program's output |
 //! | `files`, `summary` | decide where the program's files go, and say what has become of them |
-//! | `saved`, `look` | fetch them from a save, also into the folder of `collect --now` |
+//! | `saved`, `preview` | fetch them from a save, also into the folder of `collect --now` |
 //! | `call_outputs` | fetches them from a job of 0.1.4, which has no save |
 //! | `links` | finds the links in the folder that the program cannot write through |
 
@@ -21,7 +21,7 @@ mod driver;
 mod files;
 mod follow;
 mod links;
-mod look;
+mod preview;
 mod saved;
 mod submit;
 mod summary;
@@ -105,7 +105,7 @@ pub(crate) fn collect(args: &CollectArgs) -> anyhow::Result<()> {
     let CollectArgs { jobs, into, keep_both, now, connect } = args;
     ensure!(!now || jobs.len() == 1, "`--now` takes one job, since each needs a folder of its own");
     let target = match into.as_deref() {
-        Some(folder) if *now => files::Target::Look(folder),
+        Some(folder) if *now => files::Target::Preview(folder),
         Some(folder) => files::Target::Folder(folder),
         None => files::Target::CurrentFolder,
     };
@@ -116,7 +116,8 @@ pub(crate) fn collect(args: &CollectArgs) -> anyhow::Result<()> {
             let collect = async {
                 let mut follower = Follower::connect(client, job).await?;
                 if *now {
-                    return files::fetch(client, job, follower.look().await?, target, false).await;
+                    return files::fetch(client, job, follower.preview().await?, target, false)
+                        .await;
                 }
                 let ended = follower.wait_for_end().await?;
                 follower.print_last_notices(&ended).await?;

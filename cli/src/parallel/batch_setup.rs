@@ -19,11 +19,11 @@ use super::shell;
 use super::task::Instructions;
 use crate::args::ParallelArgs;
 
-/// The shortest pause between two looks at the shared folder. Each may begin a batch.
-const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// The shortest pause between two scans of the shared folder. Each may begin a batch.
+const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// The pause after a look is also this many times as long as the look.
-const PAUSE_TO_LOOK_RATIO: u32 = 4;
+/// The pause after a scan is also this many times as long as the scan.
+const PAUSE_TO_SCAN_RATIO: u32 = 4;
 
 pub(super) struct BatchSetup {
     instructions: Instructions,
@@ -36,16 +36,16 @@ pub(super) enum Admission {
     AsBefore,
     /// It can be sent after [`BatchSetup::update`].
     Changed,
-    /// It needs a look at the folder, for which it is too early.
+    /// It needs a scan of the folder, for which it is too early.
     Later,
 }
 
 struct Remote {
     requirements: Requirements,
     paths: NamedPaths,
-    /// When the last look at the folder has begun, and when the next one may.
-    look: Option<(Instant, Instant)>,
-    is_look_wanted: bool,
+    /// When the last scan of the folder has begun, and when the next one may.
+    scan: Option<(Instant, Instant)>,
+    is_scan_wanted: bool,
     variables: Variables,
 }
 
@@ -74,8 +74,8 @@ impl BatchSetup {
         let remote = Remote {
             requirements,
             paths,
-            look: None,
-            is_look_wanted: false,
+            scan: None,
+            is_scan_wanted: false,
             variables: Variables::new(),
         };
         Ok(Self { instructions, remote: Some(remote) })
@@ -100,13 +100,13 @@ impl BatchSetup {
     /// Adds what `command` needs.
     pub(super) fn admit(&mut self, command: &Command) -> anyhow::Result<Admission> {
         let Some(remote) = &mut self.remote else { return Ok(Admission::AsBefore) };
-        let mut changes = remote.look.is_none();
-        if let Some((looked_at, next_at)) = remote.look
+        let mut changes = remote.scan.is_none();
+        if let Some((scanned_at, next_at)) = remote.scan
             && remote.paths.has_inputs()
-            && command.read_at > looked_at
+            && command.read_at > scanned_at
         {
-            remote.is_look_wanted = Instant::now() < next_at;
-            if remote.is_look_wanted {
+            remote.is_scan_wanted = Instant::now() < next_at;
+            if remote.is_scan_wanted {
                 return Ok(Admission::Later);
             }
             changes = true;
@@ -115,7 +115,7 @@ impl BatchSetup {
         Ok(if changes { Admission::Changed } else { Admission::AsBefore })
     }
 
-    /// Looks at the folder and the tools. Returns whether the batch's variables have changed.
+    /// Scans the folder and the tools. Returns whether the batch's variables have changed.
     pub(super) fn update(&mut self) -> anyhow::Result<bool> {
         let Some(remote) = &mut self.remote else { return Ok(false) };
         let tools = remote.requirements.tools.shipment()?;
@@ -124,13 +124,13 @@ impl BatchSetup {
         let files = tools.files.iter().chain(&remote.requirements.scripts);
         paths.files.extend(files.filter(|file| !is_among(file, &named)).cloned());
         let begun = Instant::now();
-        let check = if remote.look.is_none() { Check::Walk } else { Check::Events };
+        let check = if remote.scan.is_none() { Check::Walk } else { Check::Events };
         let mut variables = [tools.variables, interpreter::name_files(&paths, check)?].concat();
         let pause = match check {
-            Check::Walk => LOOK_INTERVAL_MIN,
-            _ => LOOK_INTERVAL_MIN.max(PAUSE_TO_LOOK_RATIO * begun.elapsed()),
+            Check::Walk => SCAN_INTERVAL_MIN,
+            _ => SCAN_INTERVAL_MIN.max(PAUSE_TO_SCAN_RATIO * begun.elapsed()),
         };
-        remote.look = Some((begun, Instant::now() + pause));
+        remote.scan = Some((begun, Instant::now() + pause));
         variables.push((ALLHANDS_COMMANDS.into(), "1".into()));
         // Otherwise the refusal of each worker would be printed too.
         variables
@@ -139,9 +139,9 @@ impl BatchSetup {
     }
 
     /// How long a command that was told to come later has to wait.
-    pub(super) fn until_next_look(&self) -> Option<Duration> {
-        let remote = self.remote.as_ref().filter(|remote| remote.is_look_wanted)?;
-        remote.look?.1.checked_duration_since(Instant::now())
+    pub(super) fn until_next_scan(&self) -> Option<Duration> {
+        let remote = self.remote.as_ref().filter(|remote| remote.is_scan_wanted)?;
+        remote.scan?.1.checked_duration_since(Instant::now())
     }
 }
 

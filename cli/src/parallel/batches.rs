@@ -122,7 +122,7 @@ impl Batches {
             run.set_held_results(held_count);
             run.update_window();
         }
-        // All are admitted before any is sent, so that one look at the folder serves them.
+        // All are admitted before any is sent, so that one scan of the folder serves them.
         let mut admitted = Vec::new();
         let mut changes = false;
         let room = self.room();
@@ -258,7 +258,7 @@ impl Batches {
 
     /// Sleeps until there may be an outcome, a new line, or more room.
     pub(super) fn wait(&mut self) {
-        let mut longest = self.setup.until_next_look().unwrap_or(WAIT_MAX).min(WAIT_MAX);
+        let mut longest = self.setup.until_next_scan().unwrap_or(WAIT_MAX).min(WAIT_MAX);
         for Batch { run, .. } in &mut self.open {
             if !run.wake_at_outcome(&self.waker) {
                 return;

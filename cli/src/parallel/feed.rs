@@ -10,7 +10,7 @@ use anyhow::Context;
 use super::joblog::Done;
 use super::line::{Command, Commands};
 
-/// How many commands are read ahead. One look at the shared folder serves them all.
+/// How many commands are read ahead. One scan of the shared folder serves them all.
 const READ_AHEAD: usize = 1024;
 
 pub(super) struct Feed {

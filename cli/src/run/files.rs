@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 
 use super::follow::Files;
 use super::saved::{self, Fetched};
-use super::{call_outputs, connect_as_program, driver, look, summary};
+use super::{call_outputs, connect_as_program, driver, preview, summary};
 use crate::operator::{AdminClient, AdminError};
 use crate::output;
 
@@ -27,7 +27,7 @@ pub(super) enum Target<'a> {
     CurrentFolder,
     Folder(&'a Path),
     /// The folder of `collect --now`.
-    Look(&'a Path),
+    Preview(&'a Path),
 }
 
 /// What a job that begins now tells whoever collects it: the paths in which the program may replace
@@ -62,18 +62,19 @@ pub(super) async fn fetch(
         files.status(job)?;
     }
     let collection = prepare(client, job, &files, target, keeps_both).await?;
-    let is_look = matches!(target, Target::Look(_));
+    let is_preview = matches!(target, Target::Preview(_));
     let folder = collection.redirection.as_ref().map(|it| it.to.clone());
     let is_empty = |folder: &PathBuf| folder.read_dir().is_ok_and(|mut all| all.next().is_none());
-    let look_folder =
-        folder.clone().filter(|it| is_look && (is_empty(it) || look::last_time(it, job).is_some()));
-    let into = folder.filter(|_| matches!(target, Target::Folder(_) | Target::Look(_)));
+    let preview_folder = folder
+        .clone()
+        .filter(|it| is_preview && (is_empty(it) || preview::last_time(it, job).is_some()));
+    let into = folder.filter(|_| matches!(target, Target::Folder(_) | Target::Preview(_)));
     let request = files.save.map(|save| saved::Request {
         save,
         outputs: files.outputs.clone(),
         collection: collection.clone(),
         into,
-        is_look,
+        is_preview,
     });
     let read = spawn_blocking({
         let (client, collection) = (client.clone(), collection.clone());
@@ -85,8 +86,8 @@ pub(super) async fn fetch(
     }
     let state = describe_state(&files);
     let read = read.with_context(|| format!("cannot fetch the files of job {job}"))?;
-    let fetched = read.map_err(|cause| explain(&cause, &collection, &state, is_look))?;
-    look_folder.map_or(Ok(()), |folder| look::record(&folder, job))?;
+    let fetched = read.map_err(|cause| explain(&cause, &collection, &state, is_preview))?;
+    preview_folder.map_or(Ok(()), |folder| preview::record(&folder, job))?;
     // Whoever has followed the output has seen the warnings, and needs no summary of a success.
     if !matches!(target, Target::OwnPaths) || files.status(job).is_err() {
         for warning in &fetched.of_tasks {
@@ -103,7 +104,7 @@ pub(super) async fn fetch(
     for warning in &fetched.warnings {
         output::notice(format_args!("allhands: warning: {warning}"));
     }
-    if is_look { Ok(0) } else { files.status(job) }
+    if is_preview { Ok(0) } else { files.status(job) }
 }
 
 /// Decides where the files go, and which of the user's they may replace.
@@ -128,7 +129,7 @@ async fn prepare(
             }
             Some(redirection(from, here))
         }
-        Target::Folder(folder) | Target::Look(folder) => {
+        Target::Folder(folder) | Target::Preview(folder) => {
             let made = std::fs::create_dir_all(folder).and_then(|()| folder.canonicalize());
             Some(redirection(
                 from,
@@ -142,12 +143,12 @@ async fn prepare(
     if redirection.as_ref().is_some_and(|it| it.from != it.to) {
         replaceable.clear();
     }
-    if let (Target::Look(_), Some(Redirection { from, to })) = (target, &redirection) {
+    if let (Target::Preview(_), Some(Redirection { from, to })) = (target, &redirection) {
         ensure!(
             from != to,
             "`--now` would put unfinished files among your own: name a new folder in `--into`"
         );
-        if let Some(time) = look::last_time(to, job) {
+        if let Some(time) = preview::last_time(to, job) {
             (newest_change, replaceable) = (time, vec![to.clone()]);
         }
     }
@@ -188,12 +189,12 @@ fn read(
     }
 }
 
-fn explain(cause: &Cause, collection: &Collection, state: &str, is_look: bool) -> anyhow::Error {
+fn explain(cause: &Cause, collection: &Collection, state: &str, is_preview: bool) -> anyhow::Error {
     let Collection { job, newest_change, keeps_both, .. } = *collection;
     let conflicts = &collection.report().conflicts;
     let why = match cause {
         Cause::BadResult { message } => {
-            let conflicts = match conflicts.is_empty() || keeps_both || is_look {
+            let conflicts = match conflicts.is_empty() || keeps_both || is_preview {
                 true => String::new(),
                 false => summary::explain_conflicts(job, conflicts, newest_change),
             };

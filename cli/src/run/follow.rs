@@ -190,7 +190,7 @@ impl<'a> Follower<'a> {
 
     /// Has the driver save the files now, and waits for that. Without a driver that saves, the last
     /// save must do.
-    pub(super) async fn look(&mut self) -> anyhow::Result<Files> {
+    pub(super) async fn preview(&mut self) -> anyhow::Result<Files> {
         let job = self.job;
         let mut asked = self.read_program(AFTER_ALL, None).await?.now;
         let mut notice_at = Some(Instant::now() + WAIT_NOTICE_DELAY);

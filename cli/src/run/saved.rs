@@ -27,7 +27,7 @@ pub(super) struct Request {
     /// The folder of `--into`, which also gets the files that have no place in the user's.
     pub(super) into: Option<PathBuf>,
     /// Whether the files are wanted as they were found, and have nothing to do with the user's.
-    pub(super) is_look: bool,
+    pub(super) is_preview: bool,
 }
 
 /// What a save says besides its files.
@@ -41,7 +41,7 @@ pub(super) struct Fetched {
 
 /// Blocks until all files are in place, or none is.
 pub(super) fn fetch(cluster: &Cluster, request: Request) -> Result<Fetched, Cause> {
-    let Request { save, outputs, collection, into, is_look } = request;
+    let Request { save, outputs, collection, into, is_preview } = request;
     let job = collection.job;
     let find = |blob| open_kept_blob(cluster, blob);
     let index = Index::read(save.index, &find)?;
@@ -50,7 +50,7 @@ pub(super) fn fetch(cluster: &Cluster, request: Request) -> Result<Fetched, Caus
     let checkpoints = index.checkpoints.as_ref().map(|it| packs.read_pages(&it.pages));
     let mut checkpoints = checkpoints.transpose()?;
     let mut warnings = Vec::new();
-    if is_look {
+    if is_preview {
         files.retain(|file| !matches!(file.change, Change::Removal(_)));
         checkpoints = None;
     } else if index.are_checkpoints_unsound {
@@ -84,7 +84,7 @@ pub(super) fn fetch(cluster: &Cluster, request: Request) -> Result<Fetched, Caus
         ));
     }
     warnings.extend(summary::stray_warning(job, &strays, stray_folder.as_deref()));
-    for SavedFile { change, .. } in files.iter_mut().filter(|_| is_look) {
+    for SavedFile { change, .. } in files.iter_mut().filter(|_| is_preview) {
         if let Change::File { seen_at, .. } = change {
             *seen_at = None;
         }

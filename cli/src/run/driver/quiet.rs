@@ -23,7 +23,7 @@ use super::copies::{ChangeMark, OpenFiles, open_file};
 /// counting as one after this many quiet times, since logs and databases stay open for good.
 pub(super) const OPEN_TO_QUIET_RATIO: u32 = 20;
 
-/// An open file that grows by more between two looks is no log.
+/// An open file that grows by more between two scans is no log.
 const LOG_GROWTH_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug)]
@@ -54,13 +54,13 @@ impl QuietDetector {
     pub(super) fn new(root: PathBuf, paths: Vec<OsString>, quiet_time: Duration) -> Self {
         let (entries, last_change, unsaved_since) = Default::default();
         let mut detector = Self { root, paths, quiet_time, entries, last_change, unsaved_since };
-        detector.look(Instant::now(), &OpenFiles::new());
+        detector.scan(Instant::now(), &OpenFiles::new());
         detector.unsaved_since = None;
         detector
     }
 
     /// Returns whether the checkpoints are quiet.
-    pub(super) fn look(&mut self, now: Instant, open: &OpenFiles) -> bool {
+    pub(super) fn scan(&mut self, now: Instant, open: &OpenFiles) -> bool {
         let mut before = std::mem::take(&mut self.entries);
         let mut unseen: Vec<_> = self.paths.iter().map(PathBuf::from).collect();
         while let Some(path) = unseen.pop() {
@@ -130,11 +130,11 @@ impl QuietDetector {
         Some((hasher.count(), hasher.finalize()))
     }
 
-    /// Whether a copy that began at the last look is sound. It then counts as made.
+    /// Whether a copy that began at the last scan is sound. It then counts as made.
     pub(super) fn confirm(&mut self, now: Instant, open: &OpenFiles) -> bool {
         let last_change = self.last_change.clone();
         let unsaved_since = self.unsaved_since.take();
-        self.look(now, open);
+        self.scan(now, open);
         let mut entries = std::mem::take(&mut self.entries);
         for (path, entry) in &mut entries {
             let Some(old @ (bytes, _)) = entry.beginning else { continue };

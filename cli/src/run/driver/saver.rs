@@ -145,7 +145,7 @@ impl<'a> Saver<'a> {
 
         // They are examined even if they are not due, to know since when they have been quiet.
         let open = open_files();
-        let is_quiet = self.detector.look(Instant::now(), &open);
+        let is_quiet = self.detector.scan(Instant::now(), &open);
         let Some(unsaved_since) = self.detector.unsaved_since.filter(|_| are_due) else {
             return false;
         };
@@ -217,7 +217,7 @@ impl<'a> Saver<'a> {
 
         // A signal may have torn the checkpoints. A shell reports one as a status above 128.
         let open = OpenFiles::new();
-        let may_be_torn = end.status > 128 && !self.detector.look(Instant::now(), &open);
+        let may_be_torn = end.status > 128 && !self.detector.scan(Instant::now(), &open);
 
         // The program needs no more room, so this save may take all.
         let round = Round { changed: &changed, open: &open, budget: u64::MAX };

@@ -14,7 +14,7 @@ const DRAINING_INTERVAL: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub(super) struct Schedule {
     interval: Duration,
-    /// The pause between two looks at the checkpoints.
+    /// The pause between two scans of the checkpoints.
     look_interval: Duration,
     begun: Instant,
     /// How long looking and saving have taken so far.
@@ -123,11 +123,11 @@ mod tests {
     }
 
     #[test]
-    fn look_and_notice_get_a_save_whatever_it_costs() {
-        let look = |second, orders: &mut Orders| {
+    fn preview_and_notice_get_a_save_whatever_it_costs() {
+        let preview = |second, orders: &mut Orders| {
             orders.wanted_as_of = (second >= 300).then_some(ClusterTime(300));
         };
-        assert_eq!(saves(60, look), [180, 300, 2400]);
+        assert_eq!(saves(60, preview), [180, 300, 2400]);
         let notice = |second, orders: &mut Orders| orders.is_draining = second >= 300;
         assert_eq!(saves(60, notice), [180, 300, 2400]);
         assert_eq!(saves(1, notice)[..4], [180, 300, 316, 332]);

@@ -39,7 +39,7 @@ impl Folder {
         (0..200).find(|second| {
             self.now += Duration::from_secs(1);
             act(self, *second);
-            self.detector.look(self.now, &self.open) && self.detector.confirm(self.now, &self.open)
+            self.detector.scan(self.now, &self.open) && self.detector.confirm(self.now, &self.open)
         })
     }
 }
@@ -61,9 +61,9 @@ fn files_of_one_epoch_are_saved_together() {
 fn change_during_the_copy_voids_it() {
     let mut folder = Folder::new();
     folder.write("model", "1");
-    folder.detector.look(folder.now, &folder.open);
+    folder.detector.scan(folder.now, &folder.open);
     folder.now += Duration::from_secs(3);
-    assert!(folder.detector.look(folder.now, &folder.open));
+    assert!(folder.detector.scan(folder.now, &folder.open));
     folder.write("model", "22");
     assert!(!folder.detector.confirm(folder.now, &folder.open));
     assert!(folder.detector.unsaved_since.is_some());
@@ -91,7 +91,7 @@ fn open_file_is_waited_for_until_it_is_closed() {
     folder.keep_open("model");
     for _ in 0..50 {
         folder.now += Duration::from_secs(1);
-        assert!(!folder.detector.look(folder.now, &folder.open));
+        assert!(!folder.detector.scan(folder.now, &folder.open));
     }
     folder.open.clear();
     assert_eq!(folder.seconds_until_saved(|_, _| {}), Some(3));

@@ -1,5 +1,5 @@
-//! The folder of `collect --now`. A later look at the same job may replace the files there, except
-//! those that the user has changed since.
+//! The folder of a *preview*, which `collect --now` makes. A later one of the same job may replace
+//! the files there, except those that the user has changed since.
 
 use std::fs;
 use std::path::Path;
@@ -9,17 +9,17 @@ use allhands_calls::outputs::collection::newest_change;
 use allhands_common::id::JobId;
 use anyhow::Context;
 
-/// Has the job's id, and when the folder had last changed after the look.
+/// Has the job's id, and when the folder had last changed after the preview.
 const MARKER: &str = ".allhands-look";
 
-/// When the last look at `job` has ended, if `folder` has one.
+/// When the last preview of `job` has ended, if `folder` has one.
 pub(super) fn last_time(folder: &Path, job: JobId) -> Option<SystemTime> {
     let text = fs::read_to_string(folder.join(MARKER)).ok()?;
     let nanoseconds = text.trim_end().strip_prefix(&format!("{job} "))?.parse().ok()?;
     Some(SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds))
 }
 
-/// Records a look. The folder must have had no other files before its first.
+/// Records a preview. The folder must have had no other files before its first.
 pub(super) fn record(folder: &Path, job: JobId) -> anyhow::Result<()> {
     let time = newest_change(&[folder.into()]).duration_since(SystemTime::UNIX_EPOCH);
     let text = format!("{job} {}\n", time.unwrap_or_default().as_nanos());
