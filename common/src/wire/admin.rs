@@ -23,7 +23,7 @@ use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
 use crate::wire::report::Report;
-use crate::wire::saves::{Orders, ProgramPage};
+use crate::wire::saves::{DriverOrders, ProgramPage};
 use crate::wire::usage::{RunningTasks, Usage};
 
 pub use inspect::{InspectRequest, InspectResponse, ProgramDetails, WorkerDetails};
@@ -230,7 +230,7 @@ pub enum AdminResponse {
     /// The response to [`AdminRequest::ReadProgram`].
     Program(Box<ProgramPage>),
     /// The response to [`DriverReport::Saves`].
-    Orders(Box<Orders>),
+    DriverOrders(Box<DriverOrders>),
 }
 
 /// How much waiting work could run on additional workers with given resources.

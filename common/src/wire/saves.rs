@@ -4,7 +4,7 @@
 //! A driver first *offers* a save, so that a second worker fetches its blobs. It then *confirms*
 //! the save, which releases the one before. The leader never reads those blobs.
 //!
-//! The leader cannot call a driver. It answers each of these reports with [`Orders`].
+//! The leader cannot call a driver. It answers each of these reports with [`DriverOrders`].
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -49,7 +49,7 @@ pub enum SaveReport {
         packs: Vec<BlobRef>,
     },
     Confirm(Save),
-    /// The program has got the signal that [`Orders::grace_ms`] asks for.
+    /// The program has got the signal that [`DriverOrders::grace_ms`] asks for.
     Signalled,
     Ended(ProgramEnd),
     /// The save that began at this time has failed, for this reason.
@@ -58,7 +58,7 @@ pub enum SaveReport {
 
 /// What the leader wants of a driver, and knows of its job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Orders {
+pub struct DriverOrders {
     pub now: ClusterTime,
     /// Set once the job is being cancelled, to how long the program may take to end.
     pub grace_ms: Option<u64>,

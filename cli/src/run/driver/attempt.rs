@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use allhands::interpreter::{self, workspace};
 use allhands_common::chain::chain;
 use allhands_common::wire::driver::DriverReport;
-use allhands_common::wire::saves::{Orders, ProgramEnd, SaveReport};
+use allhands_common::wire::saves::{DriverOrders, ProgramEnd, SaveReport};
 use allhands_os::observe::unobserved;
 use anyhow::{Context, anyhow};
 use rustix::process::Signal;
@@ -135,7 +135,7 @@ fn run_to_end(
     command: &mut Command,
     reporter: &mut Reporter<'_>,
     unsendable: &UnsendableFiles,
-    mut poll: impl FnMut(&mut Reporter<'_>) -> anyhow::Result<Option<Orders>>,
+    mut poll: impl FnMut(&mut Reporter<'_>) -> anyhow::Result<Option<DriverOrders>>,
 ) -> anyhow::Result<Finished> {
     // Our own processes must not get the signals that are meant for the program's.
     let mut helpers = orphans::descendants();

@@ -13,7 +13,7 @@ use allhands_calls::outputs::{Destination, OutputReceiver};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::time::ClusterTime;
-use allhands_common::wire::saves::{Orders, ProgramEnd};
+use allhands_common::wire::saves::{DriverOrders, ProgramEnd};
 use allhands_store::tree::under_root;
 use allhands_store::{attributes, scratch};
 use anyhow::Context;
@@ -32,7 +32,7 @@ pub(super) struct Restored {
 }
 
 /// A save that is lost is only reported. After any other error, another worker may do better.
-pub(super) fn restore(orders: &Orders, root: Option<&Path>) -> anyhow::Result<Restored> {
+pub(super) fn restore(orders: &DriverOrders, root: Option<&Path>) -> anyhow::Result<Restored> {
     let Some(save) = orders.save else { return Ok(Restored::default()) };
     let fetched = Index::read(save.index, &find).and_then(|it| Ok((fetch(&it, orders.now)?, it)));
     let ((restored, packs), index) = match fetched {

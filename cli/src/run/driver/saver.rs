@@ -10,7 +10,7 @@ use allhands_calls::arrays::blob_socket::room_in_store;
 use allhands_calls::outputs::save::{Checkpoints, Index};
 use allhands_common::chain::chain;
 use allhands_common::time::ClusterTime;
-use allhands_common::wire::saves::{Orders, ProgramEnd, Save, SaveReport};
+use allhands_common::wire::saves::{DriverOrders, ProgramEnd, Save, SaveReport};
 use allhands_os::proc;
 use allhands_store::scratch::usable_bytes;
 use allhands_variables::ALLHANDS_WORKSPACE;
@@ -89,7 +89,7 @@ impl<'a> Saver<'a> {
     }
 
     /// Makes the saves that are due or wanted, until no more orders come.
-    pub(super) fn serve(&mut self, all_orders: &Receiver<Orders>) {
+    pub(super) fn serve(&mut self, all_orders: &Receiver<DriverOrders>) {
         let SaveSettings { interval, quiet_time, .. } = self.settings;
         let mut schedule = Schedule::new(Instant::now(), interval, quiet_time);
         while let Ok(orders) = all_orders.recv() {
@@ -195,7 +195,7 @@ impl<'a> Saver<'a> {
         false
     }
 
-    fn save_meanwhile(&mut self, orders: &Orders) -> anyhow::Result<()> {
+    fn save_meanwhile(&mut self, orders: &DriverOrders) -> anyhow::Result<()> {
         let changed = changed_paths()?;
         let round = Round { changed: &changed, open: &open_files(), budget: spare_bytes() };
         let Saved { omissions, kept } = self.save(round, orders.now, None)?;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use allhands_common::time::ClusterTime;
-use allhands_common::wire::saves::Orders;
+use allhands_common::wire::saves::DriverOrders;
 
 /// Saves that nobody has asked for take at most one part in this many of the program's time.
 const TIME_TO_SAVING_RATIO: u32 = 20;
@@ -55,7 +55,7 @@ impl Schedule {
     pub(super) fn due(
         &mut self,
         now: Instant,
-        orders: &Orders,
+        orders: &DriverOrders,
         has_new_checkpoints: bool,
     ) -> Option<Due> {
         self.notice_at = orders.is_draining.then(|| self.notice_at.unwrap_or(now));
@@ -79,7 +79,7 @@ impl Schedule {
     }
 
     /// Notes that the work for `orders` has ended, and what it has `saved`.
-    pub(super) fn record(&mut self, now: Instant, orders: &Orders, saved: Due) {
+    pub(super) fn record(&mut self, now: Instant, orders: &DriverOrders, saved: Due) {
         self.busy += now.duration_since(self.looked_at);
         if saved.files {
             (self.files_saved_at, self.saved_as_of) = (now, Some(orders.now));
@@ -96,7 +96,7 @@ mod tests {
 
     /// The seconds of an hour in which saves begin, if each takes `cost` seconds. `change` is
     /// called with each second and its orders.
-    fn saves(cost: u64, change: impl Fn(u64, &mut Orders)) -> Vec<u64> {
+    fn saves(cost: u64, change: impl Fn(u64, &mut DriverOrders)) -> Vec<u64> {
         let begun = Instant::now();
         let at = |second| begun + Duration::from_secs(second);
         let mut schedule = Schedule::new(begun, Duration::from_secs(180), Duration::from_secs(3));
@@ -104,7 +104,8 @@ mod tests {
         while second < 3600 {
             let (grace_ms, wanted_as_of, is_draining, copies, save) = Default::default();
             let now = ClusterTime(second);
-            let mut orders = Orders { now, grace_ms, wanted_as_of, is_draining, copies, save };
+            let mut orders =
+                DriverOrders { now, grace_ms, wanted_as_of, is_draining, copies, save };
             change(second, &mut orders);
             if let Some(Due { files, .. }) = schedule.due(at(second), &orders, false) {
                 saves.extend(files.then_some(second));
@@ -124,11 +125,11 @@ mod tests {
 
     #[test]
     fn preview_and_notice_get_a_save_whatever_it_costs() {
-        let preview = |second, orders: &mut Orders| {
+        let preview = |second, orders: &mut DriverOrders| {
             orders.wanted_as_of = (second >= 300).then_some(ClusterTime(300));
         };
         assert_eq!(saves(60, preview), [180, 300, 2400]);
-        let notice = |second, orders: &mut Orders| orders.is_draining = second >= 300;
+        let notice = |second, orders: &mut DriverOrders| orders.is_draining = second >= 300;
         assert_eq!(saves(60, notice), [180, 300, 2400]);
         assert_eq!(saves(1, notice)[..4], [180, 300, 316, 332]);
     }

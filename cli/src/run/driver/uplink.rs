@@ -8,7 +8,7 @@ use allhands_common::net::host_port;
 use allhands_common::net::identity::Identity;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::driver::DriverReport;
-use allhands_common::wire::saves::{Orders, Save, SaveReport};
+use allhands_common::wire::saves::{DriverOrders, Save, SaveReport};
 use anyhow::ensure;
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
@@ -69,15 +69,15 @@ impl<'a> Uplink<'a> {
     }
 
     /// Like [`Self::send`].
-    pub(super) fn report(&mut self, report: SaveReport) -> anyhow::Result<Orders> {
+    pub(super) fn report(&mut self, report: SaveReport) -> anyhow::Result<DriverOrders> {
         match self.send(DriverReport::Saves(report))? {
-            AdminResponse::Orders(orders) => Ok(*orders),
+            AdminResponse::DriverOrders(orders) => Ok(*orders),
             _ => Err(AdminError::Unexpected.into()),
         }
     }
 
     /// Asks for orders after `delay`, since the leader cannot say when they change.
-    pub(super) fn poll_after(&mut self, delay: Duration) -> anyhow::Result<Orders> {
+    pub(super) fn poll_after(&mut self, delay: Duration) -> anyhow::Result<DriverOrders> {
         self.runtime.block_on(async { sleep(delay).await });
         self.report(SaveReport::Listening)
     }

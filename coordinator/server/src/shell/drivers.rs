@@ -179,7 +179,7 @@ impl Shell {
         let wanted = self.driver_requests.wanted_saves.get(&scope.job).copied();
         let orders = dispatcher.orders(self.now(), &self.state, scope.job, wanted);
         let orders = orders.filter(|_| self.state.has_applied(scope.job, report))?;
-        Some(AdminResponse::Orders(Box::new(orders)))
+        Some(AdminResponse::DriverOrders(Box::new(orders)))
     }
 
     /// Makes `session` one of a driver's, unless it is another program's.

@@ -6,7 +6,7 @@ use core::cmp::Reverse;
 use allhands_common::id::{AttemptId, JobId, WorkerId};
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::measurement::PathMode;
-use allhands_common::wire::saves::Orders;
+use allhands_common::wire::saves::DriverOrders;
 
 use super::CandidateBatch;
 use super::threads::Assignment;
@@ -61,11 +61,11 @@ impl Dispatcher {
         state: &State,
         job: JobId,
         wanted_as_of: Option<ClusterTime>,
-    ) -> Option<Orders> {
+    ) -> Option<DriverOrders> {
         let supervision = state.supervision(job)?;
         let worker = self.driver_attempt(state, job).map(|(_, worker)| worker);
         let copies = state.offered_blobs(job).iter().map(|it| self.blobs.copies(&self.workers, it));
-        Some(Orders {
+        Some(DriverOrders {
             now: self.cluster_time(now),
             grace_ms: supervision.stop.as_ref().map(|stop| stop.grace_ms),
             wanted_as_of,
