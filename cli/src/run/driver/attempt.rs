@@ -15,7 +15,7 @@ use allhands_os::observe::unobserved;
 use anyhow::{Context, anyhow};
 use rustix::process::Signal;
 
-use super::copies::Copies;
+use super::copies::Copier;
 use super::guard::Guard;
 use super::packs::Packs;
 use super::reporter::Reporter;
@@ -90,10 +90,10 @@ impl Attempt<'_> {
         let task = interpreter::owning_task().map_err(|error| anyhow!("{error}"))?;
         let root = workspace_root();
         let packs = Packs::new(WorkerStore::new(task), restored.packs);
-        let copies = Copies::new(root.clone().unwrap_or_default(), packs, restored.checkpoints);
+        let copier = Copier::new(root.clone().unwrap_or_default(), packs, restored.checkpoints);
         let (notify, warned) = channel();
         let warnings = Warnings::new(warnings_file, notify);
-        let mut saver = Saver::new(saver_uplink, settings, root, copies, warnings);
+        let mut saver = Saver::new(saver_uplink, settings, root, copier, warnings);
 
         let Finished { end, mut notices } = thread::scope(|scope| {
             // The thread ends when `pass_on` is dropped, at the end of this closure.

@@ -98,9 +98,9 @@ pub(super) struct StoredSave {
     pub(super) omissions: Vec<Omission>,
 }
 
-/// What one round of copying works on.
+/// What is to be copied.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Round<'a> {
+pub(super) struct CopyRequest<'a> {
     pub(super) changed: &'a [ChangedPath],
     pub(super) open: &'a OpenFiles,
     /// How many new bytes may be stored.
@@ -108,7 +108,7 @@ pub(super) struct Round<'a> {
 }
 
 #[derive(Debug)]
-pub(super) struct Copies<S> {
+pub(super) struct Copier<S> {
     root: PathBuf,
     packs: Packs<S>,
     files: FileSet,
@@ -118,7 +118,7 @@ pub(super) struct Copies<S> {
     saved_until: Option<Mark>,
 }
 
-impl<S: Store> Copies<S> {
+impl<S: Store> Copier<S> {
     /// `restored` are the checkpoints of an earlier start, which lie in `packs`.
     pub(super) fn new(
         root: PathBuf,
@@ -132,16 +132,16 @@ impl<S: Store> Copies<S> {
         Self { root, saved_until: Some(packs.first_mark()), packs, files, checkpoints, pages }
     }
 
-    /// Replaces the checkpoints by the paths of `round`, unless they have changed meanwhile, which
+    /// Replaces the checkpoints by the paths of `request`, unless they have changed meanwhile, which
     /// `is_unchanged` tells.
     pub(super) fn copy_checkpoints(
         &mut self,
         checkpoints: Checkpoints,
-        round: Round<'_>,
+        request: CopyRequest<'_>,
         is_unchanged: impl FnOnce() -> bool,
     ) -> io::Result<CheckpointCopy> {
         let mark = self.packs.seal()?;
-        let unusable = match self.copy_all(round) {
+        let unusable = match self.copy_all(request) {
             Ok(_) if !is_unchanged() => Ok(CheckpointCopy::Torn),
             Ok((_, omissions)) if !omissions.is_empty() => {
                 Ok(CheckpointCopy::Incomplete(omissions))
@@ -176,15 +176,15 @@ impl<S: Store> Copies<S> {
         self.saved_until = None;
     }
 
-    /// Copies as many paths of `round` as fit, and completes and stores `index`.
+    /// Copies as many paths of `request` as fit, and completes and stores `index`.
     pub(super) fn save(
         &mut self,
-        mut round: Round<'_>,
+        mut request: CopyRequest<'_>,
         mut index: impl FnMut(&[Omission]) -> Index,
     ) -> io::Result<StoredSave> {
         let (mut blob, omissions) = loop {
             let mark = self.packs.seal()?;
-            let stored = self.copy_all(round).and_then(|(files, omissions)| {
+            let stored = self.copy_all(request).and_then(|(files, omissions)| {
                 Ok((self.store_index(files, index(&omissions))?, omissions))
             });
             let error = match stored {
@@ -194,11 +194,11 @@ impl<S: Store> Copies<S> {
 
             let written = self.packs.bytes_since(mark);
             self.packs.return_to(mark);
-            if !is_full(&error) || round.budget == 0 {
+            if !is_full(&error) || request.budget == 0 {
                 return Err(error);
             }
             // Only the failure tells how much the store and its disk take.
-            round.budget = (round.budget.min(written) / 8 * 7).saturating_sub(BLOCK_BYTES);
+            request.budget = (request.budget.min(written) / 8 * 7).saturating_sub(BLOCK_BYTES);
         };
 
         let mut packs = self.packs.sealed.clone();
@@ -260,8 +260,8 @@ impl<S: Store> Copies<S> {
     }
 
     /// Small files come first, so that a large one costs no other its place.
-    fn copy_all(&mut self, round: Round<'_>) -> io::Result<(FileSet, Vec<Omission>)> {
-        let Round { changed, open, mut budget } = round;
+    fn copy_all(&mut self, request: CopyRequest<'_>) -> io::Result<(FileSet, Vec<Omission>)> {
+        let CopyRequest { changed, open, mut budget } = request;
         let size = |changed: &ChangedPath| changed.stat.as_ref().map_or(0, Metadata::len);
         let mut changed: Vec<_> = changed.iter().collect();
         changed.sort_by_key(|changed| (changed.is_stray, size(changed)));

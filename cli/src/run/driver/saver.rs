@@ -16,7 +16,7 @@ use allhands_store::scratch::usable_bytes;
 use allhands_variables::ALLHANDS_WORKSPACE;
 use serde::{Deserialize, Serialize};
 
-use super::copies::{CheckpointCopy, Copies, Omission, OpenFiles, Round, StoredSave};
+use super::copies::{CheckpointCopy, Copier, CopyRequest, Omission, OpenFiles, StoredSave};
 use super::quiet::{OPEN_TO_QUIET_RATIO, QuietDetector};
 use super::schedule::{Due, Schedule};
 use super::uplink::{Kept, Uplink};
@@ -54,7 +54,7 @@ impl SaveSettings {
 pub(super) struct Saver<'a> {
     uplink: Uplink<'a>,
     settings: SaveSettings,
-    copies: Copies<WorkerStore>,
+    copier: Copier<WorkerStore>,
     detector: QuietDetector,
     warnings: Warnings,
     is_in_place: bool,
@@ -75,7 +75,7 @@ impl<'a> Saver<'a> {
         uplink: Uplink<'a>,
         mut settings: SaveSettings,
         root: Option<PathBuf>,
-        copies: Copies<WorkerStore>,
+        copier: Copier<WorkerStore>,
         warnings: Warnings,
     ) -> Self {
         let is_in_place = root.is_none();
@@ -85,7 +85,7 @@ impl<'a> Saver<'a> {
 
         let paths = settings.checkpoints.clone();
         let detector = QuietDetector::new(root.unwrap_or_default(), paths, settings.quiet_time);
-        Self { uplink, settings, copies, detector, warnings, is_in_place, has_saved: false }
+        Self { uplink, settings, copier, detector, warnings, is_in_place, has_saved: false }
     }
 
     /// Makes the saves that are due or wanted, until no more orders come.
@@ -170,12 +170,12 @@ impl<'a> Saver<'a> {
         let checkpoints = Checkpoints { as_of, pages: Vec::new(), layout: self.detector.layout() };
         let copied = changed_paths().and_then(|mut changed| {
             changed.retain(|file| self.settings.is_checkpoint(&file.path));
-            let round = Round { changed: &changed, open, budget: spare_bytes() };
+            let request = CopyRequest { changed: &changed, open, budget: spare_bytes() };
             let is_unchanged = || {
                 self.detector.confirm(Instant::now(), &open_files())
                     || self.settings.quiet_time.is_zero()
             };
-            self.copies.copy_checkpoints(checkpoints, round, is_unchanged)
+            self.copier.copy_checkpoints(checkpoints, request, is_unchanged)
         });
 
         let why = match copied {
@@ -197,8 +197,8 @@ impl<'a> Saver<'a> {
 
     fn save_meanwhile(&mut self, orders: &DriverOrders) -> anyhow::Result<()> {
         let changed = changed_paths()?;
-        let round = Round { changed: &changed, open: &open_files(), budget: spare_bytes() };
-        let Saved { omissions, kept } = self.save(round, orders.now, None)?;
+        let request = CopyRequest { changed: &changed, open: &open_files(), budget: spare_bytes() };
+        let Saved { omissions, kept } = self.save(request, orders.now, None)?;
 
         if !omissions.is_empty() {
             self.warnings.tell(&Warning::Incomplete(omissions));
@@ -220,25 +220,25 @@ impl<'a> Saver<'a> {
         let may_be_torn = end.status > 128 && !self.detector.scan(Instant::now(), &open);
 
         // The program needs no more room, so this save may take all.
-        let round = Round { changed: &changed, open: &open, budget: u64::MAX };
-        self.copies.prepare_last_save();
-        self.make_room(round, as_of, may_be_torn)?;
+        let request = CopyRequest { changed: &changed, open: &open, budget: u64::MAX };
+        self.copier.prepare_last_save();
+        self.make_room(request, as_of, may_be_torn)?;
 
-        Ok(self.save(round, as_of, Some(end))?.omissions)
+        Ok(self.save(request, as_of, Some(end))?.omissions)
     }
 
     /// Frees what the final save no longer needs. The store frees blobs only when a later save has
     /// replaced theirs, so this may make two saves that are not final.
     fn make_room(
         &mut self,
-        round: Round<'_>,
+        request: CopyRequest<'_>,
         as_of: ClusterTime,
         may_be_torn: bool,
     ) -> anyhow::Result<()> {
         // The files of the save before would take the room of their new versions.
         let mut omissions = Vec::new();
-        if self.has_saved || self.copies.checkpoint_bytes().is_some() {
-            omissions = self.save(round, as_of, None)?.omissions;
+        if self.has_saved || self.copier.checkpoint_bytes().is_some() {
+            omissions = self.save(request, as_of, None)?.omissions;
         }
         let is_short = !omissions.is_empty();
         if is_short {
@@ -253,13 +253,13 @@ impl<'a> Saver<'a> {
         // They also stay if the new ones would not fit in their place. Otherwise both were lost.
         let missing = omissions.iter().filter(|file| self.settings.is_checkpoint(&file.path));
         let missing_bytes: u64 = missing.map(|file| file.bytes).sum();
-        if missing_bytes > free_bytes() + self.copies.checkpoint_bytes().unwrap_or(0) {
+        if missing_bytes > free_bytes() + self.copier.checkpoint_bytes().unwrap_or(0) {
             return Ok(());
         }
 
-        self.copies.drop_checkpoints();
+        self.copier.drop_checkpoints();
         if is_short {
-            self.save(round, as_of, None)?;
+            self.save(request, as_of, None)?;
             self.uplink.poll_after(RELEASE_DELAY)?;
         }
         Ok(())
@@ -276,12 +276,12 @@ impl<'a> Saver<'a> {
     /// Copies the files, and has the job keep them. The save is final if it has an `end`.
     fn save(
         &mut self,
-        round: Round<'_>,
+        request: CopyRequest<'_>,
         as_of: ClusterTime,
         end: Option<&ProgramEnd>,
     ) -> anyhow::Result<Saved> {
         let of_session = self.warnings.of_session();
-        let has_checkpoints = self.copies.checkpoint_bytes().is_some();
+        let has_checkpoints = self.copier.checkpoint_bytes().is_some();
         let index_without = |omissions: &[Omission]| {
             // What a final save lacks is the job's failure, and no mere warning.
             let mut warnings = of_session.clone();
@@ -300,7 +300,7 @@ impl<'a> Saver<'a> {
                 ..Index::default()
             }
         };
-        let StoredSave { index, packs, omissions } = self.copies.save(round, index_without)?;
+        let StoredSave { index, packs, omissions } = self.copier.save(request, index_without)?;
 
         let kept = self.uplink.keep(Save { index, as_of, is_final: end.is_some() }, packs)?;
         self.has_saved = true;

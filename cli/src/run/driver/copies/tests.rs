@@ -61,7 +61,7 @@ type Contents = BTreeMap<PathBuf, Vec<u8>>;
 struct Program {
     folder: tempfile::TempDir,
     memory: Rc<RefCell<Memory>>,
-    copies: Copies<Rc<RefCell<Memory>>>,
+    copier: Copier<Rc<RefCell<Memory>>>,
     written: Contents,
     /// The blobs of the last save.
     kept: Vec<BlobRef>,
@@ -87,8 +87,8 @@ impl Program {
         let folder = tempfile::tempdir().unwrap();
         let memory = Rc::new(RefCell::new(Memory { quota, ..Memory::default() }));
         let packs = Packs::new(Rc::clone(&memory), BTreeMap::new());
-        let copies = Copies::new(folder.path().into(), packs, None);
-        Self { folder, memory, copies, written: Contents::new(), kept: Vec::new() }
+        let copier = Copier::new(folder.path().into(), packs, None);
+        Self { folder, memory, copier, written: Contents::new(), kept: Vec::new() }
     }
 
     fn write(&mut self, path: &str, bytes: Vec<u8>) {
@@ -108,19 +108,20 @@ impl Program {
     }
 
     fn copy_checkpoints(&mut self, is_unchanged: bool) -> bool {
-        let round = Round { changed: &self.changed(), open: &OpenFiles::new(), budget: u64::MAX };
+        let request =
+            CopyRequest { changed: &self.changed(), open: &OpenFiles::new(), budget: u64::MAX };
         let (pages, layout) = Default::default();
         let checkpoints = Checkpoints { as_of: ClusterTime(0), pages, layout };
         matches!(
-            self.copies.copy_checkpoints(checkpoints, round, || is_unchanged),
+            self.copier.copy_checkpoints(checkpoints, request, || is_unchanged),
             Ok(CheckpointCopy::Replaced)
         )
     }
 
     fn save(&mut self, budget: u64) -> Option<Saved> {
-        let round = Round { changed: &self.changed(), open: &OpenFiles::new(), budget };
+        let request = CopyRequest { changed: &self.changed(), open: &OpenFiles::new(), budget };
         let StoredSave { index: blob, packs: mut kept, omissions } =
-            self.copies.save(round, |_| Index::default()).ok()?;
+            self.copier.save(request, |_| Index::default()).ok()?;
         let index: Index = codec::decode_snapshot(&self.memory.borrow().blobs[&blob.id]).unwrap();
         assert!(index.packs.values().eq(&kept), "the job should keep just the packs of the index");
         kept.push(blob);
