@@ -10,15 +10,15 @@
 //! | `batches` | sends the commands, and receives what has become of them |
 //! | `report`, `halt` | print and log that, and decide when to stop and with which status |
 //! | `task` | is the executor, which the worker's own `allhands` runs |
-//! | `outline` | tells `allhands run` what a line needs that is its program |
+//! | `as_program` | tells `allhands run` what a line needs that is its program |
 
+mod as_program;
 mod batch_setup;
 mod batches;
 mod feed;
 mod halt;
 mod joblog;
 mod line;
-mod outline;
 mod report;
 mod requirements;
 mod scan;
@@ -47,12 +47,12 @@ use crate::args::parallel::{self as flags, LineArgs, Stop};
 use crate::invocation::Invocation;
 use crate::shutdown::shutdown_signal;
 use crate::{exit, output};
+pub(crate) use as_program::LineAsProgram;
 use batch_setup::BatchSetup;
 use batches::Batches;
 use feed::Feed;
 use joblog::{Done, Joblog, Resume};
 use line::Line;
-pub(crate) use outline::Outline;
 use report::Report;
 use requirements::APPEND_CURE;
 pub(crate) use task::{execute_here, execute_on_worker};

@@ -34,7 +34,7 @@ use super::{connect_as_program, files, links};
 use crate::args::RunArgs;
 use crate::operator::AdminClient;
 use crate::output;
-use crate::parallel::Outline;
+use crate::parallel::LineAsProgram;
 use crate::tools::{Tools, check_for_release};
 
 /// The variables of this shell that allhands itself reads in a program.
@@ -67,11 +67,13 @@ impl Submission {
         ensure!(!args.keep.is_zero(), "with `--keep 0s`, the program's files would be lost");
         check_standard_input()?;
         let args = &mut args.clone();
-        let outline = Outline::of(args)?;
-        let is_line = outline.is_some();
-        let Outline { tools, scripts, variables: shell_variables } = match outline {
-            Some(outline) => outline,
-            None => Outline { tools: Tools::new(&args.tool)?, scripts: vec![], variables: vec![] },
+        let line = LineAsProgram::of(args)?;
+        let is_line = line.is_some();
+        let LineAsProgram { tools, scripts, variables: shell_variables } = match line {
+            Some(line) => line,
+            None => {
+                LineAsProgram { tools: Tools::new(&args.tool)?, scripts: vec![], variables: vec![] }
+            }
         };
         let Program {
             name,

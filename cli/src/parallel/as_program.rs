@@ -15,7 +15,7 @@ use super::{describe_mistake, joblog, task};
 use crate::args::{Arguments, Command, RunArgs};
 use crate::tools::{ALLHANDS, Tools};
 
-pub(crate) struct Outline {
+pub(crate) struct LineAsProgram {
     pub(crate) tools: Tools,
     /// The scripts that the commands give to a shell, and the lists of values.
     pub(crate) scripts: Vec<PathBuf>,
@@ -23,7 +23,7 @@ pub(crate) struct Outline {
     pub(crate) variables: Vec<(String, OsString)>,
 }
 
-impl Outline {
+impl LineAsProgram {
     /// Returns `None` for any other program. Adds the line's own paths to `run`.
     pub(crate) fn of(run: &mut RunArgs) -> anyhow::Result<Option<Self>> {
         let [program, subcommand, ..] = &run.command[..] else { return Ok(None) };
