@@ -103,14 +103,14 @@ fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> 
         report::print_commands(line, done.transpose()?.unwrap_or_default(), args.line.tag)?;
         return Ok(0);
     }
-    let template = line.template_text();
-    let mut setup = BatchSetup::new(args, &template)?;
+    let pattern = line.pattern_text();
+    let mut setup = BatchSetup::new(args, &pattern)?;
     let commands = line.into_commands()?;
     let total = commands.total();
     if args.remote_cluster().is_some() && total.is_none_or(|total| total > 1) {
-        requirements::check_appends(&template)?;
+        requirements::check_appends(&pattern)?;
     }
-    task::describe(&template, setup.is_portable()?, invocation)?;
+    task::describe(&pattern, setup.is_portable()?, invocation)?;
     let (cluster, limit) = open_cluster(args, total)?;
     // Opening may empty the log, so it comes after all that can be refused.
     let mut log = args.line.joblog.as_deref().map(|path| Joblog::open(path, resume)).transpose()?;

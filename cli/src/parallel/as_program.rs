@@ -9,7 +9,7 @@ use anyhow::{anyhow, ensure};
 use clap::Parser;
 
 use super::line::Line;
-use super::requirements::{Requirements, check_template};
+use super::requirements::{Requirements, check_pattern};
 use super::shell::SHELL_VARIABLE;
 use super::{describe_mistake, joblog, task};
 use crate::args::{Arguments, Command, RunArgs};
@@ -44,10 +44,10 @@ impl LineAsProgram {
             "the line would not get its standard input: put the values into a file, and name that \
              after `::::`"
         );
-        let template = line.template_text();
-        check_template(&template)?;
-        run.name.get_or_insert_with(|| task::job_name(&template));
-        let mut requirements = Requirements::new(&args, &template)?;
+        let pattern = line.pattern_text();
+        check_pattern(&pattern)?;
+        run.name.get_or_insert_with(|| task::job_name(&pattern));
+        let mut requirements = Requirements::new(&args, &pattern)?;
         for list in line.files() {
             ensure!(
                 list.is_file() || !list.exists(),

@@ -14,7 +14,7 @@ use allhands_worker::pool::THREAD_VARIABLES;
 use anyhow::Context;
 
 use super::line::Command;
-use super::requirements::{Requirements, check_template};
+use super::requirements::{Requirements, check_pattern};
 use super::shell;
 use super::task::Instructions;
 use crate::args::ParallelArgs;
@@ -50,9 +50,9 @@ struct Remote {
 }
 
 impl BatchSetup {
-    /// `template` is the line's command, with its replacement strings.
-    pub(super) fn new(args: &ParallelArgs, template: &[u8]) -> anyhow::Result<Self> {
-        check_template(template)?;
+    /// `pattern` is the line's command, with its replacement strings.
+    pub(super) fn new(args: &ParallelArgs, pattern: &[u8]) -> anyhow::Result<Self> {
+        check_pattern(pattern)?;
         let mut instructions = Instructions {
             shell: shell::find(),
             variables: Vec::new(),
@@ -65,7 +65,7 @@ impl BatchSetup {
             instructions.variables = local_variables(args);
             return Ok(Self { instructions, remote: None });
         }
-        let requirements = Requirements::new(args, template)?;
+        let requirements = Requirements::new(args, pattern)?;
         instructions.shell.clone_from(&requirements.shell);
         let variables = requirements.variables().into_iter();
         instructions.variables = variables.map(|(name, value)| (name, Some(value))).collect();

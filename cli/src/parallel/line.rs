@@ -8,21 +8,21 @@ use crate::args::parallel::LineArgs;
 use crate::output;
 
 mod columns;
+mod pattern;
 mod places;
 mod product;
 mod quoting;
 mod reader;
 mod replacement;
 mod sources;
-mod template;
 #[cfg(test)]
 mod tests;
 
 use columns::Columns;
+use pattern::Pattern;
 use product::Product;
 use quoting::push_quoted;
 use sources::{Group, Source};
-use template::Template;
 
 use super::scan::word::Quotes;
 
@@ -72,12 +72,12 @@ impl Line {
             started: Instant::now(),
         };
         // What is not supported is refused now, although the columns' names are not yet known.
-        line.template(&[])?;
+        line.pattern(&[])?;
         Ok(line)
     }
 
     /// The command as shell text, with its replacement strings. It is empty if lines are commands.
-    pub(crate) fn template_text(&self) -> Vec<u8> {
+    pub(crate) fn pattern_text(&self) -> Vec<u8> {
         if !self.quotes_words {
             return self.command.join(&b' ');
         }
@@ -117,8 +117,8 @@ impl Line {
             }
             self.warn_of_unknown_column(&names);
         }
-        let template = self.template(&names)?;
-        Ok(Commands { line: self, template, product: Product::new(groups), number: 0 })
+        let pattern = self.pattern(&names)?;
+        Ok(Commands { line: self, pattern, product: Product::new(groups), number: 0 })
     }
 
     /// A table with another separator, or with a title above its header, has other names.
@@ -134,8 +134,8 @@ impl Line {
         }
     }
 
-    fn template(&self, names: &[Vec<u8>]) -> anyhow::Result<Template> {
-        Template::new(&self.command, names, self.quotes_words, self.rows_per_command)
+    fn pattern(&self, names: &[Vec<u8>]) -> anyhow::Result<Pattern> {
+        Pattern::new(&self.command, names, self.quotes_words, self.rows_per_command)
     }
 
     /// `-N0` takes a row for each command, too, but does not use it.
@@ -148,7 +148,7 @@ impl Line {
 #[derive(Debug)]
 pub(crate) struct Commands {
     line: Line,
-    template: Template,
+    pattern: Pattern,
     product: Product,
     number: u64,
 }
@@ -174,7 +174,7 @@ impl Commands {
             values.fill(Vec::new());
         }
         self.number += 1;
-        let text = self.template.fill(self.number, &values);
+        let text = self.pattern.fill(self.number, &values);
         Ok(Some(Command { number: self.number, text, tag: values.join(&b' '), read_at }))
     }
 }

@@ -76,18 +76,18 @@ impl RecentPaths {
     }
 }
 
-/// Refuses a `template` that uses a variable which only GNU parallel sets.
-pub(super) fn check_template(template: &[u8]) -> anyhow::Result<()> {
-    let named = Functions::exported().scan(template).variables;
+/// Refuses a `pattern` that uses a variable which only GNU parallel sets.
+pub(super) fn check_pattern(pattern: &[u8]) -> anyhow::Result<()> {
+    let named = Functions::exported().scan(pattern).variables;
     if let Some(name) = MISSING_VARIABLES.iter().find(|name| named.iter().any(|one| one == *name)) {
         bail!("commands do not get GNU parallel's ${name}. $PARALLEL_SEQ is a command's number");
     }
     Ok(())
 }
 
-/// Refuses a `template` with which all commands would append to one file, before any has.
-pub(super) fn check_appends(template: &[u8]) -> anyhow::Result<()> {
-    let appended = Functions::exported().scan(template).appended;
+/// Refuses a `pattern` with which all commands would append to one file, before any has.
+pub(super) fn check_appends(pattern: &[u8]) -> anyhow::Result<()> {
+    let appended = Functions::exported().scan(pattern).appended;
     appended.first().map_or(Ok(()), |file| Err(refuse_appending(file)))
 }
 
@@ -99,8 +99,8 @@ fn refuse_appending(file: &OsStr) -> anyhow::Error {
 }
 
 impl Requirements {
-    /// `template` is the line's command, with its replacement strings.
-    pub(super) fn new(args: &ParallelArgs, template: &[u8]) -> anyhow::Result<Self> {
+    /// `pattern` is the line's command, with its replacement strings.
+    pub(super) fn new(args: &ParallelArgs, pattern: &[u8]) -> anyhow::Result<Self> {
         let listed = EnvSettings::from_env().env.into_iter();
         let mut variables: BTreeMap<_, _> =
             listed.map(|(name, value)| (name, value.into())).collect();
@@ -115,7 +115,7 @@ impl Requirements {
         }
         let (functions, shell) = (Functions::exported(), shell::name_of(&shell::find()));
         let mut tools = Tools::new(&args.tool)?;
-        for name in functions.scan(template).commands.iter().chain([&shell]) {
+        for name in functions.scan(pattern).commands.iter().chain([&shell]) {
             tools.add(name)?;
         }
         let (scripts, appended) = Default::default();

@@ -105,19 +105,19 @@ fn format_arguments(_: Codec, arguments: &[&[u8]], _: &[&str]) -> String {
     format!("({})", String::from_utf8_lossy(arguments.first().copied().unwrap_or_default()))
 }
 
-/// The name of the first program in `template`. Its arguments are only for the job's owner to see.
-pub(super) fn job_name(template: &[u8]) -> String {
-    let first = scan(template).commands.into_iter().next().unwrap_or_else(|| "parallel".into());
+/// The name of the first program in `pattern`. Its arguments are only for the job's owner to see.
+pub(super) fn job_name(pattern: &[u8]) -> String {
+    let first = scan(pattern).commands.into_iter().next().unwrap_or_else(|| "parallel".into());
     Path::new(&first).file_name().unwrap_or(&first).display().to_string()
 }
 
 /// Says how the executors of this process's job are started.
 pub(super) fn describe(
-    template: &[u8],
+    pattern: &[u8],
     is_portable: bool,
     invocation: &Invocation,
 ) -> anyhow::Result<()> {
-    let name = job_name(template);
+    let name = job_name(pattern);
     // With the id, a worker's refusal of this script concerns no other job.
     let id = hex::encode(&random::bytes::<16>()?);
     let check = tools::check_for_release("allhands parallel");

@@ -105,19 +105,19 @@ fn evaluates(items: &[Item], functions: Functions<'_>, depth: usize) -> bool {
 mod tests {
     use super::*;
 
-    fn is_text(template: &str) -> bool {
+    fn is_text(pattern: &str) -> bool {
         let functions = |name: &[u8]| match name {
             b"harmless" => Some(b"() { wc \"$1\"\n}".into()),
             b"again" => Some(b"() { eval \"wc $1\"\n}".into()),
             _ => None,
         };
-        let places = find(template.replace("{}", "\0").as_bytes(), &functions);
+        let places = find(pattern.replace("{}", "\0").as_bytes(), &functions);
         matches!(places[..], [Some(Quotes::Single | Quotes::Double)])
     }
 
     #[test]
     fn one_quoted_word_is_text() {
-        for template in [
+        for pattern in [
             r#"wc "{}""#,
             "wc -c '{}'",
             r#"convert --out="$HOME/out/{}.png""#,
@@ -132,13 +132,13 @@ mod tests {
             r#"$HOME/bin/tool "{}""#,
             r#"harmless "{}""#,
         ] {
-            assert!(is_text(template), "{template}");
+            assert!(is_text(pattern), "{pattern}");
         }
     }
 
     #[test]
     fn what_may_be_code_is_not() {
-        for template in [
+        for pattern in [
             r#"echo "a {}""#,
             r#"run "cat<{}""#,
             r#"echo "'{}'""#,
@@ -166,7 +166,7 @@ mod tests {
             r#"awk "{}""#,
             r#"again "{}""#,
         ] {
-            assert!(!is_text(template), "{template}");
+            assert!(!is_text(pattern), "{pattern}");
         }
     }
 }

@@ -109,7 +109,7 @@ fn line_describes_itself() {
         (&["-q", "a", "b; c", "::::", "-"], "a 'b; c'", true),
     ] {
         let line = line(words).unwrap();
-        assert_eq!(line.template_text(), text.as_bytes());
+        assert_eq!(line.pattern_text(), text.as_bytes());
         assert_eq!(line.reads_standard_input(), reads_standard_input);
     }
     assert!(line(&["e", "{%}"]).is_err());

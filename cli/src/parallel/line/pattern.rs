@@ -28,7 +28,7 @@ enum Quoting {
 }
 
 #[derive(Debug)]
-pub(super) struct Template {
+pub(super) struct Pattern {
     /// The command, cut before and after each space.
     runs: Vec<Vec<Piece>>,
     quoting: Quoting,
@@ -36,7 +36,7 @@ pub(super) struct Template {
     rows_per_command: Option<usize>,
 }
 
-impl Template {
+impl Pattern {
     /// `names` are those of the columns.
     pub(super) fn new(
         command: &[Vec<u8>],
