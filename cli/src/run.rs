@@ -57,10 +57,9 @@ const RAISE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
     warnings::advise_flags_of("run");
-    let mut submission = Submission::new(args)?;
+    let submission = Submission::new(args)?;
     let job = with_cluster(&args.connect, async |client| {
         let status = status_if_ready(client).await?;
-        submission.ask_for_saves(status.protocol)?;
         let mut interrupted = pin!(shutdown_signal()?);
         let job = hand_over(client, submission, &mut interrupted).await?;
         if args.detach {

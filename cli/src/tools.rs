@@ -30,8 +30,7 @@ use std::path::{self, Path, PathBuf};
 use allhands::interpreter::RootKind;
 use allhands::interpreter::trees::expand_home;
 use allhands_common::hash_map::HashSet;
-use allhands_common::options::variables::Variables;
-use allhands_variables::{ALLHANDS_LIBRARIES_TREE, ALLHANDS_TOOLS};
+use allhands_common::options::Surroundings;
 use anyhow::{Context, ensure};
 
 use environments::Environments;
@@ -39,8 +38,8 @@ use libraries::Libraries;
 pub(crate) use libraries::register;
 use lookup::{Interpreter, Owner, is_path};
 use plan::{Inheritance, Launcher, Plan};
-pub(crate) use refusal::{check_for_release, start_or_refuse};
-pub(crate) use start::{CommandVariables, START_SCRIPT};
+pub(crate) use refusal::start_or_refuse;
+pub(crate) use start::{CommandVariables, start_script};
 
 /// Our own command, which is always the worker's.
 pub(crate) const ALLHANDS: &str = "allhands";
@@ -73,7 +72,7 @@ pub(crate) struct Tools {
 /// What a batch must carry, so that its commands find their tools.
 #[derive(Debug)]
 pub(crate) struct Shipment {
-    pub(crate) variables: Variables,
+    pub(crate) surroundings: Surroundings,
     /// Absolute paths that must be among the named files.
     pub(crate) files: Vec<PathBuf>,
     /// Whether the commands can run on any kind of processor.
@@ -96,7 +95,7 @@ pub(crate) enum Entry {
 impl Tools {
     /// `forced` are the names of `--tool`. They are sent even if they are the system's.
     pub(crate) fn new(forced: &[OsString]) -> anyhow::Result<Self> {
-        let inheritance = Inheritance::from_env()?;
+        let inheritance = Inheritance::of_this_program()?;
         let plan = inheritance.as_ref().map(|outer| outer.plan.clone()).unwrap_or_default();
         let mut tools = Self { inheritance, ..Self::default() };
         tools.known.extend(plan.launchers.iter().map(|launcher| launcher.name.clone()));
@@ -151,25 +150,25 @@ impl Tools {
     }
 
     /// Whether there is more to do on a worker than to look for its own commands.
-    pub(crate) fn sends_any(&self) -> bool {
+    fn sends_any(&self) -> bool {
         !self.plan.launchers.is_empty() || !self.roots.is_empty() || self.inheritance.is_some()
     }
 
     /// What the commands that were added so far need.
     pub(crate) fn shipment(&mut self) -> anyhow::Result<Shipment> {
         let mut plan = self.plan.clone();
-        let mut variables = Variables::new();
+        let mut surroundings = Surroundings::default();
         if let Some(outer) = &self.inheritance {
-            variables.clone_from(&outer.tree);
+            surroundings.clone_from(&outer.tree.surroundings);
         } else if !self.roots.is_empty() {
-            variables.push((ALLHANDS_LIBRARIES_TREE.into(), self.stamp()?));
+            surroundings.trees.libraries.stamp = Some(self.stamp()?);
             self.environments.activate(&mut plan);
             plan.searched_directories = libraries::searched_directories();
         }
         plan.has_binaries |= self.has_binaries;
-        variables.push((ALLHANDS_TOOLS.into(), plan::encode(&plan)?));
+        surroundings.tools = Some(plan::encode(&plan)?);
         let files = self.files.iter().cloned().collect();
-        Ok(Shipment { variables, files, is_portable: !plan.has_binaries })
+        Ok(Shipment { surroundings, files, is_portable: !plan.has_binaries })
     }
 
     /// A new tree is scanned and laid out anew, so the last one serves until it lacks something.

@@ -40,7 +40,7 @@ use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
 use allhands_store::tree::stamp::may_write;
 use allhands_transfer::node;
-use allhands_variables::{ALLHANDS_WORKER_COMMAND, ALLHANDS_WORKER_NAME, ALLHANDS_WORKER_PATH};
+use allhands_variables::ALLHANDS_WORKER_NAME;
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, DataPlane};
 use allhands_worker::pool::{DaemonLaunch, Launch, output};
@@ -166,17 +166,13 @@ fn build_config(
         platform: platform::of_this_machine(),
     };
     let users = task_users(command)?;
-    variables
-        .extend(std::env::current_exe().map(|path| (ALLHANDS_WORKER_COMMAND.into(), path.into())));
     variables.insert(ALLHANDS_WORKER_NAME.into(), agent.name.clone().into());
-    if let Some(path) = variables.get(OsStr::new("PATH")) {
-        variables.insert(ALLHANDS_WORKER_PATH.into(), path.clone());
-    }
     let mut daemon_launch = DaemonLaunch {
         mounter: Err("it was started with --copy-files".into()),
         home: variables.get(OsStr::new("HOME")).map(PathBuf::from).or_else(|| home_of(&users)),
         path_mode: PathMode::Relocated("it was started with --relocate".into()),
         programs_dir: command.dir.join("programs"),
+        executable: std::env::current_exe().ok(),
         helper: helper_executable(runs_tasks_as_other_user(command))?,
         users,
         variables: variables.into_iter().collect(),

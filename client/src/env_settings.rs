@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{self, PathBuf};
 use std::sync::LazyLock;
 
-use allhands_common::options::BatchOptions;
+use allhands_common::options::Surroundings;
 use allhands_session::data_plane::trees::{Check, NamedPaths, expand_home};
 use allhands_variables::{ALLHANDS_ENV, ALLHANDS_FILES, ALLHANDS_OUTPUTS, ALLHANDS_SHARE};
 
@@ -61,19 +61,19 @@ impl EnvSettings {
         is_cached: bool,
     ) -> crate::Result<ParallelOptions> {
         let paths = self.current_paths();
-        let mut options = BatchOptions::from(self.env.clone());
+        let mut surroundings = Surroundings::with_variables(self.env.clone());
         if let Some(plane) = cluster.blobs().data_plane() {
-            paths.add_to(&mut options, Check::Events)?;
-            plane.prepare_batch_trees(&mut options.trees)?;
+            paths.add_to(&mut surroundings, Check::Events)?;
+            plane.prepare_batch_trees(&mut surroundings.trees)?;
         }
         let settings_digest = match is_cached || InputsDigest::is_needed_by_tasks() {
             true => InputsDigest::compute(&self.env, &paths, Check::Events, None)?,
             false => None,
         };
-        options.env.extend(settings_digest.as_ref().map(InputsDigest::env_variable));
+        surroundings.inputs_digest = settings_digest.map(InputsDigest::to_bytes);
         Ok(ParallelOptions {
             inputs_digest: settings_digest,
-            ..ParallelOptions::new(CallOptions::UNSET, options, None)
+            ..ParallelOptions::new(CallOptions::UNSET, surroundings.into(), None)
         })
     }
 }

@@ -8,7 +8,9 @@
 use std::ffi::OsString;
 use std::sync::OnceLock;
 
-use allhands_os::{command_line, env_snapshot};
+use allhands_calls::command_line;
+use allhands_common::options::process::run_context;
+use allhands_os::env_snapshot;
 use allhands_session::libraries;
 use allhands_session::program::SCRIPT;
 
@@ -26,6 +28,9 @@ static EXECUTOR_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 /// of the program gets there.
 pub(crate) fn mark_initialized(arguments: impl FnOnce() -> Vec<OsString>) {
     EXECUTOR_ARGUMENTS.get_or_init(arguments);
+
+    // This reads the context now, before the program can clear its variables.
+    run_context();
 }
 
 /// The harness arguments that run only the test `path`. The harness names tests without their

@@ -189,7 +189,7 @@ pub struct UntypedFunction(&'static Entry);
 
 impl UntypedFunction {
     /// Adds a batch of tasks to `run`. The tasks are displayed as `label`, get the additional
-    /// environment variables `env`, and can read `context` through [`lend_context`].
+    /// `options`, and can read `context` through [`lend_context`].
     ///
     /// # Errors
     /// The context cannot be encoded.
@@ -197,10 +197,10 @@ impl UntypedFunction {
         self,
         run: &UntypedRun,
         label: String,
-        env: Vec<(String, String)>,
+        options: BatchOptions,
         context: &impl Serialize,
     ) -> Result<Part> {
-        Ok(run.new_part(self.0, label, env, context)?)
+        Ok(run.new_part(self.0, label, options, context)?)
     }
 }
 
@@ -213,20 +213,21 @@ pub struct Settings {
 
 impl Settings {
     /// Validates the options. All calls with the same number `call` share one `n_jobs` limit. A
-    /// deadline applies to a whole run, or to each call that is submitted alone.
+    /// deadline applies to a whole run, or to each call that is submitted alone. Of `batch_options`,
+    /// a run takes only the variables: its [parts](UntypedFunction::part) have their own.
     ///
     /// # Errors
     /// An option is invalid.
     pub fn new(
         call_options: CallOptions,
-        env: Vec<(String, String)>,
+        batch_options: BatchOptions,
         call: Option<CallNumber>,
     ) -> Result<Self> {
-        let single_call =
-            Arc::new(ParallelOptions::new(call_options.clone(), env.clone().into(), call.clone()));
-        let mut options = Options::from_call_options(call_options);
-        options.env = env;
-        options.call_number = call;
+        let mut options = Options::from_call_options(call_options.clone());
+        options.env.clone_from(&batch_options.surroundings.variables);
+        options.call_number.clone_from(&call);
+        let single_call = Arc::new(ParallelOptions::new(call_options, batch_options, call));
+
         options
             .validate(None)
             .map_err(|reason| RunError::new(reason, PartialOutcomes::default()))?;
@@ -280,17 +281,6 @@ pub fn batch_context(value: &impl Serialize) -> Result<BatchContext> {
         RunError::new(RunFailure::Context { source }, PartialOutcomes::default())
     })?;
     Ok(BatchContext(bytes.into()))
-}
-
-/// Declares the files that tasks read, and the outputs that they write. Returns the environment
-/// variables that carry this declaration to workers.
-///
-/// # Errors
-/// A file cannot be read.
-pub fn name_files(paths: &trees::NamedPaths, check: trees::Check) -> Result<Vec<(String, String)>> {
-    let mut options = BatchOptions::default();
-    paths.add_to(&mut options, check)?;
-    Ok(options.into())
 }
 
 /// Appends `value` to the result of the running task. The cluster retains the arrays and executions

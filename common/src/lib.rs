@@ -22,14 +22,17 @@ pub mod findings;
 pub mod frame;
 pub mod function;
 pub mod hash_map;
+pub mod hex;
 pub mod id;
 pub mod limit;
 pub mod lineage;
+pub mod named_fields;
 #[cfg(feature = "net")]
 pub mod net;
 pub mod options;
 pub mod outputs;
 pub mod paged;
+pub mod path;
 pub mod planted;
 pub mod policy;
 pub mod program;

@@ -1,54 +1,68 @@
-//! Batch options that are not in [`Policy`](crate::policy::Policy), because that type's wire format
-//! is frozen.
+//! The options of a batch that have named fields, and so can grow.
+//! [`Policy`](crate::policy::Policy) has the others, in a format that is frozen.
 //!
-//! Other code uses the fields of [`BatchOptions`]. Only [`variables`] deals with their encoding.
+//! | type | what it says | who fills it in |
+//! |---|---|---|
+//! | [`BatchOptions`] | how the leader and workers treat the batch | the caller |
+//! | [`Surroundings`], a part of those | the files, variables and job of its tasks | the caller |
+//! | [`Placement`] | where one executor finds those on its machine | the worker |
+//! | [`RunContext`] | what the program of `allhands run` is told | its driver |
+//!
+//! To tell a task something new, add a field to one of them. [`encoding`] has the format, and
+//! [`process`] gives a process its own.
 
-pub mod environment;
-pub mod variables;
+pub mod encoding;
+pub mod placement;
+#[cfg(feature = "net")]
+pub mod process;
+pub mod released;
+pub mod run_context;
+pub mod surroundings;
+#[cfg(test)]
+mod tests;
 
-use alloc::string::String;
+use core::mem;
 
-use allhands_variables::ALLHANDS_FOLDER_EPOCH;
 use serde::{Deserialize, Serialize};
 
-use crate::blob::BlobRef;
+pub use self::placement::Placement;
+pub use self::run_context::RunContext;
+pub use self::surroundings::{Surroundings, Tree, Trees, Variables};
 use crate::id::TaskId;
 use crate::limit::{EXECUTOR_RANGES_MAX, WIDE_EXECUTOR_RANGES_MAX};
-use variables::Variables;
+use crate::named_fields::{Field, named_fields};
 
-/// A batch's options for the leader, workers and executors. To add an option, add a field here, and
-/// add its name, encoding and size bound in [`variables`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Variables", into = "Variables")]
-pub struct BatchOptions {
-    /// Extra environment variables for the batch's executors. The leader does not read them.
-    pub env: Variables,
-    /// Which tasks may share an executor with this batch. With `None`, an executor serves all jobs
-    /// of the program, and runs other tasks while one task waits.
-    pub isolation: Option<Isolation>,
-    /// Calls of one job with the same affinity go to the same worker, so that they can reuse state
-    /// from earlier calls.
-    pub affinity: Option<u64>,
-    /// Set if the batch's tasks are cache operations. Read it through
-    /// [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
-    pub cache_step: Option<CacheStep>,
-    /// Whether the batch's executors support the larger shared-memory layout (a wide cell) that
-    /// many threads need.
-    pub supports_many_threads: bool,
-    pub trees: Trees,
-    /// Whether a task that takes far longer than the others is also started on an idle worker.
-    pub speculates: bool,
-    /// The files and directories that tasks send back to the program, as a hex-encoded list of
-    /// absolute paths.
-    pub output_paths_hex: Option<String>,
-    /// How many workers keep each large result of the batch's executions.
-    pub replicas: Option<u8>,
-    /// Whether the batch [repeats a finished call](crate::lineage), or was called by one that does.
-    pub is_rerun: bool,
-    /// In a rerun, the id that the task at index 0 had in its first run. Later tasks follow it.
-    pub first_run: Option<TaskId>,
-    /// Whether the batch's task is a [driver](crate::wire::driver), which runs a whole program.
-    pub is_driver: bool,
+named_fields! {
+    /// A batch's options for the leader, workers and executors.
+    #[derive(Serialize, Deserialize)]
+    #[serde(from = "Variables", into = "Variables")]
+    pub struct BatchOptions {
+        pub surroundings: Surroundings,
+        /// Which tasks may share an executor with this batch. With `None`, an executor serves all
+        /// jobs of the program, and runs other tasks while one task waits.
+        pub isolation: Option<Isolation>,
+        /// Calls of one job with the same affinity go to the same worker, so that they can reuse
+        /// state from earlier calls.
+        pub affinity: Option<u64>,
+        /// Set if the batch's tasks are cache operations. Read it through
+        /// [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
+        pub cache_step: Option<CacheStep>,
+        /// Whether the batch's executors support the larger shared-memory layout (a wide cell) that
+        /// many threads need.
+        pub supports_many_threads: bool,
+        /// Whether a task that takes far longer than the others is also started on an idle worker.
+        pub speculates: bool,
+        /// How many workers keep each large result of the batch's executions.
+        pub replicas: Option<u8>,
+        /// Whether the batch [repeats a finished call](crate::lineage), or was called by one that
+        /// does.
+        pub is_rerun: bool,
+        /// In a rerun, the id that the task at index 0 had in its first run. Later tasks follow it.
+        pub first_run: Option<TaskId>,
+        /// Whether the batch's task is a [driver](crate::wire::driver), which runs a whole program.
+        pub is_driver: bool,
+        ..unknown
+    }
 }
 
 impl BatchOptions {
@@ -66,10 +80,15 @@ impl BatchOptions {
         }
     }
 
-    /// Whether one executor can serve several versions of the batch's files. That needs a program
-    /// which can be asked for the changes, so it excludes the stored files of a detached job.
-    pub fn has_versioned_files(&self) -> bool {
-        self.env_value(ALLHANDS_FOLDER_EPOCH).is_some() && self.trees.files.listing_blob.is_none()
+    /// Takes from `outer` each option and each variable that is not set here.
+    pub fn inherit(&mut self, outer: &Self) {
+        // As one field, a single variable of our own would hide all of the outer ones.
+        let own = mem::take(&mut self.surroundings.variables);
+        self.fill_from(outer);
+
+        let variables = &mut self.surroundings.variables;
+        variables.retain(|(name, _)| own.iter().all(|(own_name, _)| own_name != name));
+        variables.extend(own);
     }
 
     /// How many task ranges an executor may hold, given its thread count. Each singly submitted
@@ -80,35 +99,17 @@ impl BatchOptions {
     }
 }
 
-/// The [trees](crate::wire::tree) (sets of the program's files) that a batch's executors need.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Trees {
-    /// The program's Python environment.
-    pub python: Tree,
-    /// The files that the program has listed in its `files` option.
-    pub files: Tree,
-    /// The shared libraries of a Rust program.
-    pub libraries: Tree,
-    /// The glibc of a Python program, for workers whose own is too old for its environment.
-    pub glibc: Tree,
-}
-
-/// Identifies one set of the program's files, so that a worker can find or fetch them.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tree {
-    /// The tree's id, and fingerprints by which a worker checks whether it sees the same files.
-    /// `None` if the batch has no such tree.
-    pub id_and_fingerprints: Option<String>,
-    /// The blob that lists the tree's files. A detached job needs it, because its program may be
-    /// gone.
-    pub listing_blob: Option<BlobRef>,
+impl From<Surroundings> for BatchOptions {
+    fn from(surroundings: Surroundings) -> Self {
+        Self { surroundings, ..Self::default() }
+    }
 }
 
 /// Which tasks may share an executor process. This matters because an interpreter's globals belong
 /// to the whole process.
 ///
 /// An isolated executor exits when its job ends, but its temporary files are kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Isolation {
     /// The executor runs only tasks of one job.
     Job,
@@ -121,7 +122,7 @@ pub enum Isolation {
 ///
 /// Such a task simply returns its first argument, so the leader can complete the task without a
 /// worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CacheStep {
     /// Returns the cached result, if there is one.
     Find,

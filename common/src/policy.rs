@@ -224,7 +224,7 @@ impl BatchSpec {
     /// If the batch sends output files back, gives each task a process to itself, so that each file
     /// can be attributed to one task.
     pub const fn isolate_tasks_if_outputs(&mut self) {
-        if self.options.output_paths_hex.is_some() {
+        if self.options.surroundings.has_outputs() {
             self.options.isolation = Some(Isolation::Task);
             self.options.supports_many_threads = false;
             self.policy.prefer = Prefer::Processes;

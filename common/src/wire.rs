@@ -17,7 +17,6 @@ pub mod holdup;
 pub mod log_filter;
 pub mod measurement;
 pub mod members;
-mod named_fields;
 pub mod needs;
 pub mod note;
 pub mod printout;

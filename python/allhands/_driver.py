@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import Iterator
 
+from allhands import _native
 from allhands._errors import ClusterError
 from allhands._shipping import _environment, _launcher, _workspace
 from allhands._shipping._sources import SECRET_MODULE_PATTERN, is_installed
@@ -27,9 +28,9 @@ def describe() -> None:
         start_script, _ = _launcher.script(metadata, is_portable, "_driver", "print_variables")
     except ClusterError as error:
         sys.exit(str(error))
-    roots, variables = (None, {}) if is_portable else _environment.describe()
+    roots, surroundings = (None, _native.Surroundings()) if is_portable else _environment.describe()
     if metadata:
-        variables["ALLHANDS_START_SECONDS"] = str(_launcher.INSTALL_SECONDS_MAX)
+        surroundings |= _launcher.TIME_TO_INSTALL
     first = os.path.dirname(os.path.realpath(script)) if script else os.getcwd()
     directories = [first, *filter(None, os.environ.get("PYTHONPATH", "").split(":"))]
     code = [path for one in directories for path in _modules_in(os.path.abspath(one))]
@@ -43,7 +44,7 @@ def describe() -> None:
         "code": [] if is_in_environment else sorted(set(code)),
         "start_script": start_script,
         "is_portable": is_portable,
-        "variables": variables,
+        "variables": surroundings.encode(),
         "roots": roots,
     }
     print(f"\n{json.dumps(description)}")
@@ -82,11 +83,11 @@ def _modules_in(directory: str) -> Iterator[str]:
             yield entry.path
 
 
-def print_variables() -> None:
+def print_variables(loader: list[str]) -> None:
     """On a worker, print the variables with which a task would start Python."""
-    _workspace.activate()
+    _workspace.activate(loader)
     _workspace.enter()
-    os.environ["ALLHANDS_DRIVER_INTERPRETER"] = sys.executable
-    if _workspace.IS_COPY:
-        _environment.pass_on(_workspace.PYTHON_ROOT)
+
+    copy = _environment.describe_copy(_workspace.PYTHON_ROOT) if _workspace.IS_COPY else None
+    os.environ.update(_native.encode_run_context(sys.executable, copy))
     sys.stdout.buffer.write(b"".join(b"\0%s=%s" % item for item in os.environb.items()))

@@ -70,7 +70,7 @@ def place_of(path: str, *, may_create: bool) -> Place:
 
 def _new_marker(path: str) -> str:
     """A program that `allhands run` starts again makes the same markers, and so finds its cache."""
-    if not (driver := os.environ.get("ALLHANDS_DRIVER_ID")):
+    if not (driver := STARTUP.run_id):
         return os.urandom(8).hex()
     _marker_counts[path] += 1
     seed = os.fsencode(f"{driver} {_marker_counts[path]} {path}")

@@ -21,7 +21,7 @@ from allhands._submit._chunking import chunked
 from allhands._submit._executor_map import ExecutorMap
 from allhands._submit._pool import FuturePool, concurrency_limit, executor_pools
 from allhands._worker import _nesting
-from allhands._worker._shutdown import PIPES_VARIABLE, ShutdownPipes
+from allhands._worker._shutdown import ShutdownPipes
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -130,22 +130,25 @@ class Executor(futures.ProcessPoolExecutor):
                 "would block a slot that they need. Instead, use allhands.Parallel or "
                 "@allhands.task"
             )
-        # A unique variable gives this executor its own processes, free of other calls' state.
-        env = {**settings.pop("env", {}), "ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}
-        env[_nesting.TASKS_MAX_VARIABLE] = str(int(max_tasks_per_child or -1))
-        if max_workers == 1:
-            # Programs rely on a single worker keeping its globals, so pin all calls to one process.
-            env["ALLHANDS_AFFINITY"] = env["ALLHANDS_PYTHON_EXECUTOR"]
+
+        # A unique id gives this executor its own processes, free of other calls' state. Programs
+        # rely on a single worker keeping its globals, so then all calls are pinned to one process.
+        pool = os.urandom(8).hex()
         self._shutdown_pipes = ShutdownPipes() if _session.is_embedded() else None
-        if self._shutdown_pipes:
-            env[PIPES_VARIABLE] = self._shutdown_pipes.pipes
+        surroundings = _native.Surroundings(
+            pool=pool,
+            tasks_max=int(max_tasks_per_child or -1),
+            affinity=int(pool, 16) if max_workers == 1 else None,
+            shutdown_pipes=self._shutdown_pipes.pipes if self._shutdown_pipes else [],
+        )
+
         settings |= concurrency_limit(max_workers)
         may_fork = max_tasks_per_child is None or self._FORKS_REPLACEMENTS
         caller = Caller(
             mmap_mode="c",
             initializer=initializer,
             initargs=initargs,
-            env=env,
+            surroundings=surroundings,
             lifetime=Lifetime.PROCESS,
             has_own_processes=True,
             reads_all_results=True,

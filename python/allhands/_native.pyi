@@ -1,13 +1,14 @@
 """Type stubs for the Rust extension module in `python/src`. Times are in seconds."""
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal, ParamSpec, TypeAlias, final
+from typing import Any, Final, Literal, ParamSpec, TypeAlias, final
 
 _Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
 _Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 _P = ParamSpec("_P")
 
 VERSION: str
+STARTUP: Startup
 #: Single calls share a pickle of up to this size without sending it again.
 REPEATED_PICKLE_BYTES_MAX: int
 GROWTH_CHECK_SECONDS: float
@@ -115,10 +116,88 @@ class Watch:
     def wait(self, timeout: float | None) -> list[int]: ...
 
 @final
+class Surroundings:
+    """What a call tells its tasks. In `a | b`, what `b` sets replaces that of `a`.
+
+    `common/src/options/surroundings.rs` describes the fields.
+    """
+
+    def __init__(
+        self,
+        variables: dict[str, str] = ...,
+        *,
+        is_exclusive: bool | None = None,
+        affinity: int | None = None,
+        environment_stamp: str | None = None,
+        run: str | None = None,
+        reload_count: int | None = None,
+        import_path: list[str] = ...,
+        module_folders: list[str] = ...,
+        activation: str | None = None,
+        local_outputs: list[str] = ...,
+        has_template: bool = False,
+        template_imports: str | None = None,
+        pool: str | None = None,
+        initializer_digest: str | None = None,
+        tasks_max: int | None = None,
+        chain: str | None = None,
+        shutdown_pipes: list[str] = ...,
+    ) -> None: ...
+    def __or__(self, other: Surroundings) -> Surroundings: ...
+    @property
+    def variables(self) -> dict[str, str]: ...
+    @property
+    def reload_count(self) -> int | None: ...
+    def encode(self) -> dict[str, str]: ...
+    @staticmethod
+    def decode(encoded: dict[str, str]) -> Surroundings: ...
+
+@final
+class Startup:
+    """What this process was told at its start. A path that is not set is an empty string."""
+
+    # The surroundings of its tasks.
+    is_on_cluster: Final[bool]
+    is_exclusive: Final[bool]
+    has_affinity: Final[bool]
+    has_outputs: Final[bool]
+    outputs: Final[list[str]]
+    local_outputs: Final[list[str]]
+    has_files_in_home: Final[bool]
+    run: Final[str | None]
+    activation: Final[str | None]
+    template_imports: Final[str | None]
+    pool: Final[str | None]
+    tasks_max: Final[int | None]
+    chain: Final[str | None]
+    shutdown_pipes: Final[list[str]]
+    #: Only what names its Python environment.
+    environment: Final[Surroundings]
+
+    # Its placement on the worker.
+    workspace: Final[str]
+    files_root: Final[str]
+    relocation_reason: Final[str | None]
+    #: False if the worker uses its own Python.
+    has_program_environment: Final[bool]
+    environment_root: Final[str]
+    environment_copy: Final[str]
+    environment_library_path: Final[str | None]
+    environment_error: Final[str | None]
+    command_library_path: Final[str | None]
+    worker_path: Final[str | None]
+    is_template: Final[bool]
+    left_out_packages: Final[list[int]]
+
+    # In a program of `allhands run`.
+    run_id: Final[str | None]
+    run_environment: Final[str | None]
+
+@final
 class Options:
     def __init__(
         self,
-        env: dict[str, str],
+        surroundings: Surroundings,
         *,
         retries: tuple[int, float, float] | None = None,
         delay: float = 0,
@@ -175,7 +254,7 @@ class Run:
     def part(
         self,
         label: str,
-        env: list[tuple[str, str]],
+        surroundings: Surroundings,
         parcels: list[_Parcel],
         function: object,
         held: frozenset[int],
@@ -396,8 +475,8 @@ def allow_stored_outputs(outputs: list[str]) -> None:
 
 def name_files(
     paths: tuple[list[str], list[str], list[str]], is_single_call: bool
-) -> list[tuple[str, str]]:
-    """Register files for workers. Returns the variables that name their current version."""
+) -> Surroundings:
+    """Register files for workers. Returns the surroundings that name their current version."""
 
 def named_by_variables() -> tuple[list[list[str]], list[tuple[str, str]]]:
     """Return the paths of `files`, `outputs` and `share`, and the `env`, that variables name."""
@@ -416,6 +495,15 @@ def take_warnings() -> list[str]:
 
 def advice_for(path: str, is_write: bool) -> str | None:
     """Say what to share so that tasks can use `path`. Returns None if it is listed already."""
+
+def executor_mark(template: int, socket: str) -> tuple[str, str]:
+    """Return the variable that makes a fork of the process `template` an executor."""
+
+def reread_startup() -> None:
+    """Update `STARTUP` in the fork of a template, which has set its own variables."""
+
+def encode_run_context(interpreter: str, environment: str | None) -> dict[str, str]:
+    """Return the variables with which the start script of `allhands run` answers its driver."""
 
 def become_template() -> None:
     """Take the limits of an executor, and die with the worker."""

@@ -458,7 +458,7 @@ class Parallel:
             return None
         from allhands._caching._resume import CallHasher
 
-        env = caller.current_setup().env
+        env = caller.current_setup().surroundings.variables
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
         initializer = self._settings["initializer"], self._settings["initargs"]
         shared = env, own_variables(), files, initializer

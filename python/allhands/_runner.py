@@ -16,6 +16,7 @@ from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any, TypeAlias
 
+from allhands._native import STARTUP
 from allhands import _native
 from allhands._errors import InitializerError
 from allhands._formatting import error_text
@@ -55,8 +56,8 @@ from allhands._wrapper import as_scheduled
 NATIVELY_ENCODED_TYPES = SCALAR_TYPES | {str, bytes, tuple, list, dict}
 
 
-def main() -> None:
-    _workspace.activate()
+def main(loader: list[str]) -> None:
+    _workspace.activate(loader)
     # The imports of a template need these too.
     loguru = _output.capture(lambda: _session.thread.is_loading)
     _script.clear_main()
@@ -139,14 +140,11 @@ class _Runner:
         #: What the program has set in installed modules, until the first task compares it.
         self._stores: list[_stores.Store] = []
         self._library_count = 0
-        self._is_exclusive = (
-            os.environ.get(_nesting.ISOLATION_VARIABLE)
-            == _nesting.EXCLUSIVE_ENV[_nesting.ISOLATION_VARIABLE]
-        )
-        self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX_VARIABLE) or -1)
+        self._is_exclusive = STARTUP.is_exclusive
+        self._tasks_left = STARTUP.tasks_max or -1
         #: The id of the `Executor(max_workers=1)` that this process serves. The first task reports
         #: and clears it, so that the program can detect a replaced process.
-        self._affinity = os.environ.get("ALLHANDS_AFFINITY") if self._tasks_left < 0 else None
+        self._affinity = STARTUP.pool if STARTUP.has_affinity and self._tasks_left < 0 else None
         # Calls that run at the same time must not share a copy of their function.
         self._load_function = LoadedFunctions().load if self._is_exclusive else load_prelude
         self._batches: dict[bytes, LoadedBatch] = {}

@@ -3,6 +3,7 @@
 
 use allhands::interpreter::{self, CacheStep, CallOptions, Settings};
 use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory};
+use allhands_common::options::BatchOptions;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -70,8 +71,8 @@ impl Results {
     }
 
     fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
-        let settings =
-            Settings::new(CallOptions::UNSET, Vec::new(), None).map_err(from_cluster_error)?;
+        let settings = Settings::new(CallOptions::UNSET, BatchOptions::default(), None)
+            .map_err(from_cluster_error)?;
         let call = self.build_call(cache_miss(), key, &settings);
         py.detach(|| cluster_cache()?.forget(&call)).map_err(from_cluster_error)
     }

@@ -27,6 +27,7 @@ mod repeated;
 mod run;
 mod session;
 mod snapshot;
+mod surroundings;
 mod trees;
 mod wait;
 
@@ -81,10 +82,16 @@ mod _native {
     #[pymodule_export]
     use crate::snapshot::Snapshot;
     #[pymodule_export]
+    use crate::surroundings::{
+        Startup, Surroundings, encode_run_context, executor_mark, reread_startup,
+    };
+    #[pymodule_export]
     use crate::trees::{RunFiles, allow_stored_outputs, name_environment, name_files};
     #[pymodule_export]
     use crate::wait::poll_with;
 
+    #[pymodule_export]
+    const STARTUP: Startup = Startup;
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -98,5 +105,9 @@ mod _native {
     fn init() {
         allhands::interpreter::language::set_python();
         crate::function::register(&crate::cache::echo_function());
+
+        // This reads both now, before the program can clear its variables.
+        allhands_common::options::process::startup();
+        allhands_common::options::process::run_context();
     }
 }

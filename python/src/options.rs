@@ -10,6 +10,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::error::invalid_options;
+use crate::surroundings::Surroundings;
 use crate::wait::duration_from_seconds;
 
 /// Calls that have the same `Cap` share one `n_jobs` limit.
@@ -36,13 +37,13 @@ pub(crate) struct Options {
 impl Options {
     #[new]
     #[pyo3(signature = (
-        env, *, retries=None, delay=0.0, timeout=0.0, deadline=0.0, queue_timeout=0.0, resources=None,
+        surroundings, *, retries=None, delay=0.0, timeout=0.0, deadline=0.0, queue_timeout=0.0, resources=None,
         priority=0, idempotent=true, speculate=false, replicas=None, group=None, record=true, defer=None, n_jobs=-1, cap=None,
         threads=false, batch_size=None
     ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords")]
     fn new(
-        env: BTreeMap<String, String>,
+        surroundings: &Surroundings,
         retries: Option<(i128, f64, f64)>,
         delay: f64,
         timeout: f64,
@@ -90,8 +91,7 @@ impl Options {
             let all = custom.into_iter().fold(plain, |all, (name, count)| all.with(name, count));
             options.resources = Some(CallResources::Owned(all));
         }
-        let settings =
-            Settings::new(options, env.into_iter().collect(), cap.map(|cap| cap.0.clone()));
+        let settings = Settings::new(options, surroundings.0.clone(), cap.map(|cap| cap.0.clone()));
         Ok(Self { settings: settings.map_err(invalid_options)?, defer })
     }
 }

@@ -21,6 +21,7 @@ use crate::function::row_function;
 use crate::options::Options;
 use crate::outcome::{self, DecodedOutcome};
 use crate::plain;
+use crate::surroundings::Surroundings;
 use crate::trees::RunFiles;
 use crate::wait::{duration_from_seconds, wait_interruptibly};
 
@@ -169,14 +170,16 @@ impl Run {
         &self,
         py: Python<'_>,
         label: String,
-        env: Vec<(String, String)>,
+        surroundings: &Surroundings,
         parcels: Vec<ParcelFromPython<'_>>,
         function: Py<PyAny>,
         held: Py<PyFrozenSet>,
     ) -> PyResult<Part> {
         let parcels: Vec<Parcel> = parcels.into_iter().map(Parcel::new).collect::<PyResult<_>>()?;
         let part = self.without_gil(py, |state| {
-            row_function().part(state.run()?, label, env, &parcels).map_err(from_cluster_error)
+            row_function()
+                .part(state.run()?, label, surroundings.0.clone(), &parcels)
+                .map_err(from_cluster_error)
         })?;
         Ok(Part { part: ProcessLocal::new(part), function, shared_objects: held })
     }

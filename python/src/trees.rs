@@ -1,15 +1,17 @@
-//! Registers the files that workers need. Each set of files gets a name, which executors receive in
-//! an environment variable.
+//! Registers the files that workers need. Each set of files gets a name, which goes into the
+//! surroundings of calls.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use allhands::interpreter::trees::{Check, Inventory, NamedPaths, RunLog};
-use allhands::interpreter::{self, RootKind, Selection, trees};
+use allhands::interpreter::{RootKind, Selection, trees};
+use allhands_common::options::BatchOptions;
 use pyo3::prelude::*;
 
 use crate::error::from_cluster_error;
+use crate::surroundings::Surroundings;
 
 /// Registers the Python environment, and returns its name. The first path of `installed` is the
 /// interpreter.
@@ -44,9 +46,12 @@ pub(crate) fn name_files(
     py: Python<'_>,
     paths: Paths,
     is_single_call: bool,
-) -> PyResult<Vec<(String, String)>> {
+) -> PyResult<Surroundings> {
     let check = if is_single_call { Check::Events } else { Check::Walk };
-    py.detach(|| interpreter::name_files(&named(paths), check)).map_err(from_cluster_error)
+    let mut options = BatchOptions::default();
+    let added = py.detach(|| named(paths).add_to(&mut options.surroundings, check));
+    added.map_err(|error| from_cluster_error(error.into()))?;
+    Ok(Surroundings(options))
 }
 
 #[pyfunction]

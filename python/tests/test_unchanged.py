@@ -57,7 +57,7 @@ def both(run):
 
 
 def is_task(*_):
-    return "ALLHANDS_PYTHON_EXECUTOR" in os.environ
+    return "ALLHANDS_EXECUTOR" in os.environ
 
 
 @pytest.mark.usefixtures("cluster")
@@ -75,7 +75,7 @@ def test_block_takes_over_new_process_pools_and_nothing_else():
         with multiprocessing.pool.ThreadPool() as pool:
             assert pool.apply(os.getpid) == os.getpid()
         with earlier:
-            assert earlier.submit(os.getenv, "ALLHANDS_PYTHON_EXECUTOR").result() is None
+            assert earlier.submit(os.getenv, "ALLHANDS_EXECUTOR").result() is None
         with allhands.pools():
             pass
         outlasting = Pool(1)
@@ -121,7 +121,7 @@ def test_subclass_stays_local_with_a_warning_and_a_named_module_without(run):
         multiprocessing.set_start_method("fork")
         for make in Own, Own, lib.pools.make, multiprocessing.Pool:
             with make(1) as pool:
-                print(pool.apply(os.getenv, ["ALLHANDS_PYTHON_EXECUTOR"]) is not None)
+                print(pool.apply(os.getenv, ["ALLHANDS_EXECUTOR"]) is not None)
     """
     library = "import multiprocessing\ndef make(size): return multiprocessing.Pool(size)"
     files = {"main.py": script, f"{PACKAGES}/lib/pools.py": library}
@@ -143,7 +143,7 @@ def test_pool_with_an_object_of_this_machine(cluster, run, make):
         held = {make}
         for _ in range(2):
             with ProcessPoolExecutor(1, context, id, [held]) as executor:
-                print(executor.submit(os.getenv, "ALLHANDS_PYTHON_EXECUTOR").result() is not None)
+                print(executor.submit(os.getenv, "ALLHANDS_EXECUTOR").result() is not None)
         with context.Pool(1) as pool:
             for start in pool.apply_async, pool.map_async:
                 try:

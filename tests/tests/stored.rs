@@ -57,6 +57,7 @@ async fn stored_programs_run_as_they_should() {
     let root = rustix::process::getuid().is_root();
     let user = root.then_some(NOBODY);
     let launch = Launch::Daemon(DaemonLaunch {
+        executable: None,
         programs_dir: directory.path().to_owned(),
         helper,
         users: allhands_worker::users::Users::Single(user),

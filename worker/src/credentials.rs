@@ -5,12 +5,9 @@ use std::io;
 use std::time::Duration;
 
 use allhands_agent::SpawnParams;
-use allhands_common::codec;
 use allhands_common::net::random;
 use allhands_common::wire::driver::Credential;
 use allhands_common::wire::worker::FromWorker;
-use allhands_os::hex;
-use allhands_variables::ALLHANDS_DRIVER_CREDENTIAL;
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::timeout;
 
@@ -41,8 +38,8 @@ impl Credentials {
         _ = self.responses.send((request, credential));
     }
 
-    /// Adds the credential to the variables of a driver. Waits for as long as that takes.
-    pub(crate) async fn provide(&self, spawn: &mut SpawnParams) -> io::Result<()> {
+    /// Gets the credential of a driver. Waits for as long as that takes.
+    pub(crate) async fn request(&self, spawn: &SpawnParams) -> io::Result<Credential> {
         let request = u64::from_le_bytes(random::bytes()?);
         let mut responses = self.responses.subscribe();
         let mut response = async || loop {
@@ -51,16 +48,13 @@ impl Credentials {
                 Ok(_) | Err(_) => {}
             }
         };
-        let credential = loop {
+
+        loop {
             let message = FromWorker::WantCredential { job: spawn.first_job, request };
             self.to_leader.send(message).await.map_err(io::Error::other)?;
             if let Ok(credential) = timeout(RETRY_INTERVAL, response()).await {
-                break credential;
+                return Ok(credential);
             }
-        };
-        let mut bytes = Vec::new();
-        codec::encode(&credential, &mut bytes).map_err(io::Error::other)?;
-        spawn.options.env.push((ALLHANDS_DRIVER_CREDENTIAL.into(), hex::encode(&bytes)));
-        Ok(())
+        }
     }
 }

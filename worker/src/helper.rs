@@ -16,11 +16,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use allhands_common::options::process::{self, placement, surroundings};
 use allhands_os::{fd_passing, view};
-use allhands_variables::{
-    ALLHANDS_COMMANDS, ALLHANDS_DRIVER_CREDENTIAL, ALLHANDS_LIBRARIES_TREE_LIBRARIES,
-    ALLHANDS_MOUNT_HOLDER, ALLHANDS_VIEW,
-};
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getppid, set_parent_process_death_signal, setrlimit,
 };
@@ -63,7 +60,7 @@ pub fn executor_helper(args: impl IntoIterator<Item = OsString>, own: OwnExecuto
     let mut args = args.into_iter().peekable();
     let prepared = match args.next_if(|first| first == HOLD_MOUNT) {
         Some(_) => Some(hold_mount(args.next().unwrap_or_default().as_ref())),
-        None => std::env::var_os(ALLHANDS_VIEW).map(|it| enter_view(it.as_ref())),
+        None => placement().view.as_deref().map(enter_view),
     };
     let has_program = args.peek().is_some();
     let error = match prepared {
@@ -89,8 +86,8 @@ fn hold_mount(point: &Path) -> io::Result<()> {
 }
 
 fn enter_view(setup_dir: &Path) -> io::Result<()> {
-    if let Ok(holder) = std::env::var(ALLHANDS_MOUNT_HOLDER) {
-        view::join(&holder)?;
+    if let Some(holder) = placement().mount_holder {
+        view::join(holder)?;
     }
     view::enter(setup_dir)
 }
@@ -113,20 +110,25 @@ fn exec_program(mut args: impl Iterator<Item = OsString>, own: OwnExecutors) -> 
     if let Err(error) = setrlimit(Resource::Core, none) {
         return format!("cannot disable core dumps: {error}");
     }
+
     let mut command = Command::new(&program);
-    let ours = std::env::var_os(ALLHANDS_LIBRARIES_TREE_LIBRARIES).filter(|it| !it.is_empty());
-    if let Some(mut directories) = ours {
+    command.arg0(name);
+    if let Some(ours) = &placement().trees.libraries.library_path {
+        let mut directories = OsString::from(ours);
         if let Some(theirs) = std::env::var_os("LD_LIBRARY_PATH") {
             directories.push(":");
             directories.push(theirs);
         }
         command.env("LD_LIBRARY_PATH", directories);
     }
-    command.arg0(name).env_remove(ALLHANDS_VIEW);
-    if std::env::var_os(ALLHANDS_DRIVER_CREDENTIAL).is_some() {
+
+    // This process has entered the view, and its mounts must not be applied twice.
+    process::pass_on_changed(&mut command, |startup| startup.placement.view = None);
+
+    if placement().credential.is_some() {
         return (own.driver)(command);
     }
-    if std::env::var_os(ALLHANDS_COMMANDS).is_some() {
+    if surroundings().runs_commands {
         return (own.commands)(command);
     }
     let error = command.exec();

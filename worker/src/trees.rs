@@ -15,7 +15,7 @@
 
 mod download;
 mod folders;
-mod names;
+mod kind;
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -30,31 +30,28 @@ use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
 use allhands_common::net::spawn::spawn;
-use allhands_common::options;
+use allhands_common::options::Placement;
+use allhands_common::options::placement::PlacedTree;
+use allhands_common::path::PathBytes;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::measurement::PathMode;
 use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::elf::Version;
-use allhands_os::hex;
 use allhands_store::blobs::Store;
 use allhands_store::tree::shelf::{Key, Shelf, ShelfItem};
 use allhands_store::tree::stamp::{self, User};
 use allhands_store::tree::{Listing, PathStyle, digest, scan, under_root};
-use allhands_variables::{
-    ALLHANDS_DIRECTORY, ALLHANDS_DIRECTORY_HEX, ALLHANDS_DIRECTORY_STAMP, ALLHANDS_FILES_TREE,
-    ALLHANDS_GLIBC_TREE, ALLHANDS_LIBRARY_PATH,
-};
 use tokio::sync::{Mutex, broadcast};
 use tokio::time::Instant;
 
-use self::names::{FILES, GLIBC, LIBRARIES, PYTHON, TreeNames};
 use crate::blocking::run_blocking;
 use crate::fetch::Fetcher;
 use crate::folder::{FolderAccess, Way};
 use crate::users::Users;
 use download::Download;
 pub(crate) use folders::Folders;
+pub(crate) use kind::TreeKind;
 
 /// The most responses that may wait for the downloads. A dropped one is requested again.
 const RESPONSES_MAX: usize = 256;
@@ -100,9 +97,10 @@ pub(crate) struct ProvidedFiles {
     /// The program's working directory. `None` if the program was built with an earlier release,
     /// which does not support workspaces.
     pub(crate) directory: Option<ProgramDirectory>,
-    /// The trees that were copied to this worker, each with the name of the environment variable
-    /// that identifies it.
-    pub(crate) copies: Vec<(&'static str, TreeCopy)>,
+    /// The trees that were copied to this worker.
+    pub(crate) copies: Vec<(TreeKind, TreeCopy)>,
+    /// What the executor is told about its trees. Its workspace adds to that.
+    pub(crate) placement: Placement,
     /// Set if the executor serves several versions of the named files, and does not see the
     /// program's own.
     pub(crate) folder: Option<FolderAccess>,
@@ -191,88 +189,95 @@ impl Trees {
         });
     }
 
-    /// Provides the trees that an executor needs, and adds their locations to its environment
-    /// variables. Cancel-safe.
+    /// Provides the trees that an executor needs. Cancel-safe.
     ///
     /// # Errors
     /// Returns the reason why the executor cannot start.
-    pub(crate) async fn provide(&self, spawn: &mut SpawnParams) -> Result<ProvidedFiles, Cause> {
+    pub(crate) async fn provide(&self, spawn: &SpawnParams) -> Result<ProvidedFiles, Cause> {
+        let surroundings = &spawn.options.surroundings;
         let mut provided = ProvidedFiles {
             directory: self.program_directory(spawn).await,
             ..ProvidedFiles::default()
         };
-        let options::Trees { python, files, libraries, glibc } = spawn.options.trees.clone();
-        let all = [(python, PYTHON), (files, FILES), (libraries, LIBRARIES), (glibc, GLIBC)];
-        for (options::Tree { id_and_fingerprints, listing_blob }, names) in all {
-            let TreeNames { what, variable, .. } = names;
-            let Some(stamp) = id_and_fingerprints else { continue };
+
+        for kind in TreeKind::ALL {
+            let Some(stamp) = &kind.of(&surroundings.trees).stamp else { continue };
             let is_too_new =
                 |(_, copy): &(_, TreeCopy)| self.missing_glibc(&copy.listing).is_some();
-            if variable == ALLHANDS_GLIBC_TREE && !provided.copies.iter().any(is_too_new) {
+            if kind == TreeKind::Glibc && !provided.copies.iter().any(is_too_new) {
                 continue;
             }
-            let tree = stamp::tree_id(&stamp).unwrap_or_default();
-            let style = match &provided.directory {
-                // The worker's commands keep their own glibc.
-                _ if variable == ALLHANDS_GLIBC_TREE => PathStyle::Relocated,
-                Some(directory)
-                    if variable == ALLHANDS_FILES_TREE || directory.path_mode == PathMode::Same =>
-                {
-                    PathStyle::Original
-                }
-                Some(_) | None => PathStyle::Relocated,
-            };
-            let place = async {
-                if variable == ALLHANDS_FILES_TREE {
-                    provided.folder =
-                        self.open_folder(spawn, provided.directory.as_ref(), &stamp).await?;
-                }
-                // With outputs, an equal local copy will not do: what tasks write there would not
-                // reach the program.
-                let may_be_equal =
-                    match provided.folder.as_ref().filter(|_| variable == ALLHANDS_FILES_TREE) {
-                        Some(FolderAccess { way: Way::Copied, .. }) => false,
-                        Some(_) => return Ok(None),
-                        None if variable == ALLHANDS_GLIBC_TREE => false,
-                        None => {
-                            variable != ALLHANDS_FILES_TREE
-                                || spawn.options.output_paths_hex.is_none()
-                        }
-                    };
-                let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
-                provided._leases.push(Rc::clone(&lease));
-                let find = self.locate(spawn, listing_blob, stamp, style, may_be_equal);
-                self.locate_once(&lease, (spawn.first_job, tree), find).await
-            };
-            let place = place.await;
-            let program = &spawn.program.name;
-            let worker = &self.worker_name;
-            let say =
+
+            let location = self.provide_one(spawn, kind, stamp, &mut provided).await;
+
+            let placed = kind.placed_in(&mut provided.placement.trees);
+            let (what, program, worker) =
+                (kind.description(), &spawn.program.name, &self.worker_name);
+            let explain =
                 |cause| format!("cannot bring the {what} of {program} to worker {worker}: {cause}");
-            match place {
-                Ok(place) => {
-                    let in_place =
-                        spawn.options.env_value(ALLHANDS_LIBRARY_PATH).unwrap_or_default().into();
-                    spawn.options.env.extend(location_variables(&names, place.as_ref(), in_place));
-                    provided.copies.extend(place.map(|copied| (variable, copied)));
+            match location {
+                Ok(None) => *placed = placed_in_place(surroundings.library_path.clone()),
+                Ok(Some(copy)) => {
+                    *placed = placed_copy(&copy);
+                    provided.copies.push((kind, copy));
                 }
-                Err(TreeError::Unusable(cause)) if let Some(name) = names.error => {
-                    spawn.options.env.push((name.into(), say(cause)));
+                Err(TreeError::Unusable(cause)) if kind.is_replaceable() => {
+                    placed.error = Some(explain(cause));
                 }
                 Err(TreeError::SendFailed(cause)) => {
-                    return Err(Cause::Unlent { message: say(cause) });
+                    return Err(Cause::Unlent { message: explain(cause) });
                 }
-                Err(error) => return Err(Cause::Program { message: say(error.to_string()) }),
+                Err(error) => return Err(Cause::Program { message: explain(error.to_string()) }),
             }
         }
         Ok(provided)
     }
 
+    /// Finds or fetches one tree, and adds to `provided` what keeps it on this worker.
+    async fn provide_one(
+        &self,
+        spawn: &SpawnParams,
+        kind: TreeKind,
+        stamp: &str,
+        provided: &mut ProvidedFiles,
+    ) -> Result<TreeLocation, TreeError> {
+        let surroundings = &spawn.options.surroundings;
+        let directory = provided.directory.as_ref();
+        let style = match (kind, directory) {
+            // The worker's commands keep their own glibc.
+            (TreeKind::Glibc, _) | (_, None) => PathStyle::Relocated,
+            (TreeKind::Files, Some(_)) => PathStyle::Original,
+            (_, Some(directory)) if directory.path_mode == PathMode::Same => PathStyle::Original,
+            (_, Some(_)) => PathStyle::Relocated,
+        };
+
+        let may_be_equal = match kind {
+            TreeKind::Python | TreeKind::Libraries => true,
+            TreeKind::Glibc => false,
+            TreeKind::Files => {
+                provided.folder = self.open_folder(spawn, directory, stamp).await?;
+                match &provided.folder {
+                    Some(FolderAccess { way: Way::Copied, .. }) => false,
+                    Some(_) => return Ok(None),
+                    // With outputs, an equal local copy will not do: what tasks write there would
+                    // not reach the program.
+                    None => !surroundings.has_outputs(),
+                }
+            }
+        };
+
+        let tree = stamp::tree_id(stamp).unwrap_or_default();
+        let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
+        provided._leases.push(Rc::clone(&lease));
+
+        let listing = kind.of(&surroundings.trees).listing;
+        let find = self.locate(spawn, listing, stamp.into(), style, may_be_equal);
+        self.locate_once(&lease, (spawn.first_job, tree), find).await
+    }
+
     async fn program_directory(&self, spawn: &SpawnParams) -> Option<ProgramDirectory> {
-        let variable = |name| spawn.options.env_value(name);
-        let in_hex = || hex::decode_paths(variable(ALLHANDS_DIRECTORY_HEX)?).pop();
-        let path = variable(ALLHANDS_DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
-        let stamp = variable(ALLHANDS_DIRECTORY_STAMP)?.to_owned();
+        let path = spawn.options.surroundings.directory.as_ref()?.to_path_buf();
+        let stamp = spawn.options.surroundings.directory_stamp.clone()?;
         let user = self.users.for_owner(&spawn.owner).ok()?;
         let path_mode = self.path_mode.clone();
         let check = move || ProgramDirectory {
@@ -350,7 +355,7 @@ impl Trees {
                 return Ok(None);
             }
             None => {
-                if spawn.options.trees.glibc.id_and_fingerprints.is_none() {
+                if spawn.options.surroundings.trees.glibc.stamp.is_none() {
                     self.check_glibc(&listing)?;
                 }
                 self.check_size(&listing)?;
@@ -430,25 +435,19 @@ fn unlistable_ancestor(path: &Path, user: Option<User>) -> Option<&Path> {
         .then_some(above)
 }
 
-/// The environment variables that tell an executor where a tree is. `in_place` is the library path
-/// to use if the tree was not copied.
-fn location_variables(
-    names: &TreeNames,
-    copied: Option<&TreeCopy>,
-    in_place: String,
-) -> [(String, String); 3] {
-    let (root, copy, libraries) = match copied {
-        None => (String::new(), String::new(), in_place),
-        Some(TreeCopy { item, listing, style }) => {
-            let in_copy = |directory| under_root(&item.root(), directory).display().to_string();
-            let copy = item.root().display().to_string();
-            let root = if *style == PathStyle::Relocated { copy.clone() } else { String::new() };
-            (
-                root,
-                copy,
-                listing.library_directories.iter().map(in_copy).collect::<Vec<_>>().join(":"),
-            )
-        }
-    };
-    [(names.root.into(), root), (names.copy.into(), copy), (names.libraries.into(), libraries)]
+/// Describes a tree that is used in place, with the program's own `library_path`.
+fn placed_in_place(library_path: Option<String>) -> PlacedTree {
+    let library_path = library_path.filter(|directories| !directories.is_empty());
+    PlacedTree { prefix: Some(PathBytes::default()), library_path, ..PlacedTree::default() }
+}
+
+fn placed_copy(TreeCopy { item, listing, style }: &TreeCopy) -> PlacedTree {
+    let copy = PathBytes::new(item.root());
+    let prefix = if *style == PathStyle::Relocated { copy.clone() } else { PathBytes::default() };
+
+    let in_copy = |directory| under_root(&copy, directory).display().to_string();
+    let directories: Vec<_> = listing.library_directories.iter().map(in_copy).collect();
+    let library_path = (!directories.is_empty()).then(|| directories.join(":"));
+
+    PlacedTree { prefix: Some(prefix), copy: Some(copy), library_path, ..PlacedTree::default() }
 }

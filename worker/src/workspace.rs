@@ -35,23 +35,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use allhands_agent::SpawnParams;
-use allhands_common::options::environment::{
+use allhands_common::options::Placement;
+use allhands_common::options::placement::{
     COPIED_FILES_LIST, MOUNTED_FILES_LIST, PRIVATE_DIRECTORIES_LIST, WORKER_FILES_LIST,
     WORKSPACE_ROOT,
 };
-use allhands_common::options::variables::Variables;
+use allhands_common::path::PathBytes;
 use allhands_common::wire::measurement::PathMode;
-use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
 use allhands_store::folder::Entry;
 use allhands_store::scratch::Directory;
 use allhands_store::tree::{PathStyle, is_system_path, under_root};
-use allhands_variables::{
-    ALLHANDS_COMMAND_LIBRARIES, ALLHANDS_COVERED_PACKAGES, ALLHANDS_FILES_TREE,
-    ALLHANDS_FILES_TREE_ROOT, ALLHANDS_FOLDER_ATTRIBUTES, ALLHANDS_FOLDER_SOCKET,
-    ALLHANDS_GLIBC_TREE, ALLHANDS_HOME_PATHS, ALLHANDS_MODULE_FOLDERS, ALLHANDS_MOUNT_HOLDER,
-    ALLHANDS_RELOCATES, ALLHANDS_SHARED_PATHS, ALLHANDS_VIEW, ALLHANDS_WORKSPACE,
-};
 use tokio::sync::oneshot;
 
 use crate::blocking::run_blocking;
@@ -59,7 +53,7 @@ use crate::directories;
 use crate::folder::mount::{Alarm, Fault, Layer, LayerConfig, Mount};
 use crate::folder::{FolderAccess, Way, socket};
 use crate::login::Login;
-use crate::trees::{ProvidedFiles, TreeCopy};
+use crate::trees::{ProvidedFiles, TreeCopy, TreeKind};
 use layout::Layout;
 use requirements::{Requirement, Requirements};
 
@@ -67,7 +61,10 @@ use requirements::{Requirement, Requirements};
 #[derive(Debug, Default)]
 pub(crate) struct Workspace {
     directory: Option<Directory>,
-    variables: Variables,
+    /// What the executor is told about its trees and this workspace.
+    placement: Placement,
+    /// The executor's `HOME`, if named paths appear in it.
+    home: Option<PathBuf>,
     folder: Option<FolderAccess>,
     layer: Option<Arc<dyn Layer>>,
     alarm: Alarm,
@@ -101,24 +98,33 @@ impl Workspace {
     pub(crate) async fn make(
         workspace_dir: PathBuf,
         spawn: &SpawnParams,
-        ProvidedFiles { directory, copies, folder, .. }: &ProvidedFiles,
+        ProvidedFiles { directory, copies, folder, placement, .. }: &ProvidedFiles,
         host: Host,
         alarm: Alarm,
     ) -> io::Result<Self> {
-        let Some(directory) = directory else { return Ok(Self::default()) };
-        let variables = vec![(ALLHANDS_WORKSPACE.into(), String::new())];
-        let mut workspace =
-            Self { directory: None, variables, folder: folder.clone(), layer: None, alarm };
-        let files =
-            copies.iter().find(|(tree, _)| *tree == ALLHANDS_FILES_TREE).map(|(_, it)| it.clone());
+        let surroundings = &spawn.options.surroundings;
+        let mut workspace = Self {
+            directory: None,
+            placement: placement.clone(),
+            home: None,
+            folder: folder.clone(),
+            layer: None,
+            alarm,
+        };
+        let Some(directory) = directory else { return Ok(workspace) };
+
         // Tasks reach the named files by paths relative to the working directory, so that directory
         // must be private whenever files are copied or mounted.
+        let files = copies.iter().find(|(kind, _)| *kind == TreeKind::Files);
+        let files = files.map(|(_, copy)| copy.clone());
         let is_private = !directory.is_shared || files.is_some() || workspace.mount().is_some();
-        let variable = |name| spawn.options.env_value(name);
-        let home_aliases = match (variable(ALLHANDS_HOME_PATHS), variable("HOME")) {
-            (Some(paths), None) => home::aliases(&host.login.home, &hex::decode_paths(paths)),
-            _ => Vec::new(),
+
+        // A program that gives its tasks a `HOME` has chosen what `~` means to them.
+        let home_aliases = match surroundings.variable("HOME") {
+            None => home::aliases(&host.login.home, &surroundings.files.in_home),
+            Some(_) => Vec::new(),
         };
+
         let relocates = directory.path_mode != PathMode::Same;
         if !is_private
             && copies.is_empty()
@@ -127,29 +133,29 @@ impl Workspace {
         {
             return Ok(workspace);
         }
-        let list = |digits: Option<&str>| {
-            hex::decode_paths(digits.filter(|_| is_private).unwrap_or_default())
-        };
+
+        let if_private = |paths| if is_private { PathBytes::to_paths(paths) } else { Vec::new() };
         let own = is_private.then(|| directory.path.clone());
-        let others = copies
+        let installed = copies
             .iter()
-            .filter(|(tree, _)| ![ALLHANDS_FILES_TREE, ALLHANDS_GLIBC_TREE].contains(tree));
+            .filter(|(kind, _)| matches!(kind, TreeKind::Python | TreeKind::Libraries));
         let plan = Plan {
             private_directories: own
                 .into_iter()
-                .chain(list(variable(ALLHANDS_MODULE_FOLDERS)))
+                .chain(if_private(&surroundings.python.module_folders))
                 .collect(),
-            outputs: list(spawn.options.output_paths_hex.as_deref()),
-            shared: list(variable(ALLHANDS_SHARED_PATHS)),
+            outputs: if_private(&surroundings.files.outputs),
+            shared: if_private(&surroundings.files.shared),
             home_aliases,
-            copies: others.map(|(_, copied)| copied.clone()).collect(),
+            copies: installed.map(|(_, copy)| copy.clone()).collect(),
             files,
             host,
             relocates,
         };
         if let PathMode::Relocated(why) = &directory.path_mode {
-            workspace.variables.push((ALLHANDS_RELOCATES.into(), why.clone()));
+            workspace.placement.relocation_reason = Some(why.clone());
         }
+
         let made =
             run_blocking(move || workspace.populate(workspace_dir, &plan).map(|()| workspace))
                 .await;
@@ -165,8 +171,7 @@ impl Workspace {
         socket: PathBuf,
     ) -> io::Result<Option<oneshot::Receiver<Fault>>> {
         let Some(access) = self.folder.clone() else { return Ok(None) };
-        self.set_path_variable(ALLHANDS_FOLDER_SOCKET, std::slice::from_ref(&socket));
-        self.variables.push((ALLHANDS_FOLDER_ATTRIBUTES.into(), "1".into()));
+        self.placement.folder_socket = Some(PathBytes::new(&socket));
         socket::serve(socket, access, self.layer.clone(), self.alarm.clone()).map(Some)
     }
 
@@ -184,14 +189,12 @@ impl Workspace {
         Some((access, mount))
     }
 
-    /// The environment variables that describe this workspace to its executor.
-    pub(crate) fn variables(&self) -> &Variables {
-        &self.variables
+    pub(crate) const fn placement(&self) -> &Placement {
+        &self.placement
     }
 
-    fn set_path_variable(&mut self, name: &str, paths: &[PathBuf]) {
-        let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
-        self.variables.push((name.into(), paths.join(":")));
+    pub(crate) fn home(&self) -> Option<&Path> {
+        self.home.as_deref()
     }
 
     /// Whether the named files have `path`, and if so, whether it is a directory.
@@ -270,9 +273,9 @@ impl Workspace {
             from: mount.point.join(&config.name),
             to: config.skeleton.clone(),
         };
-        let holder = mount.holder.id.to_string();
+        let holder = mount.holder.id;
         self.layer = Some(mount.file_system.add_layer(config)?);
-        self.variables.push((ALLHANDS_MOUNT_HOLDER.into(), holder));
+        self.placement.mount_holder = Some(holder);
         Ok(Some(bind))
     }
 
@@ -285,16 +288,15 @@ impl Workspace {
         if !relocates {
             home::make_mount_points(home, &requirements, *user);
         }
+
         let mut layout = Layout::new(&root, &requirements, *user, *relocates);
         if !relocates || !private_directories.is_empty() || !plan.home_aliases.is_empty() {
             layout.lay_out()?;
         }
         if !plan.home_aliases.is_empty() {
-            self.set_path_variable(
-                "HOME",
-                &[if *relocates { under_root(&root, home) } else { home.clone() }],
-            );
+            self.home = Some(if *relocates { under_root(&root, home) } else { home.clone() });
         }
+
         let Layout { mut binds, private_directories: lost_in, worker_entries, .. } = layout;
         binds.splice(..0, self.add_layer(&directory, plan)?);
         if binds.iter().any(|bind| bind.from != bind.to) || !login.has_account && !relocates {
@@ -308,22 +310,27 @@ impl Workspace {
                 },
             );
             let covered = covered.collect::<io::Result<Vec<_>>>()?;
-            self.set_path_variable(ALLHANDS_COVERED_PACKAGES, &covered);
+            self.placement.covered_packages = PathBytes::from_paths(&covered);
             view::write_mount_list(&directory, &binds)?;
-            self.set_path_variable(ALLHANDS_VIEW, std::slice::from_ref(&directory));
+            self.placement.view = Some(PathBytes::new(&directory));
         }
+
         if !private_directories.is_empty() {
             write_paths(&directory.join(PRIVATE_DIRECTORIES_LIST), lost_in.iter())?;
             write_paths(&directory.join(WORKER_FILES_LIST), worker_entries.iter())?;
             write_paths(&directory.join(COPIED_FILES_LIST), requirements.copies())?;
             write_paths(&directory.join(MOUNTED_FILES_LIST), requirements.mounted())?;
-            self.set_path_variable(ALLHANDS_WORKSPACE, std::slice::from_ref(&directory));
-            self.set_path_variable(ALLHANDS_FILES_TREE_ROOT, relocates.then_some(root).as_slice());
+            self.placement.workspace = Some(PathBytes::new(&directory));
+            let prefix = if *relocates { PathBytes::new(root) } else { PathBytes::default() };
+            self.placement.trees.files.prefix = Some(prefix);
         }
+
         if copies.iter().any(|copied| !copied.listing.library_directories.is_empty()) {
             let libraries = command_library_path(copies, &directory.join("libraries"))?;
-            self.set_path_variable(ALLHANDS_COMMAND_LIBRARIES, &libraries);
+            let libraries: Vec<_> = libraries.iter().map(|path| path.to_string_lossy()).collect();
+            self.placement.command_library_path = Some(libraries.join(":"));
         }
+
         // Grant the tasks' user access only now, so that root cannot have followed a link that this
         // user has planted.
         directories::admit(&directory, *user)

@@ -6,10 +6,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{self, Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use allhands::interpreter::EnvSettings;
 use allhands::interpreter::trees::{Check, NamedPaths, expand_home, resolved};
-use allhands::interpreter::{self, EnvSettings};
-use allhands_common::options::variables::Variables;
-use allhands_variables::{ALLHANDS_COMMANDS, ALLHANDS_ECHO, ALLHANDS_EXECUTOR, PREFIX};
+use allhands_common::options::Surroundings;
+use allhands_os::executor_mark;
+use allhands_variables::{ALLHANDS_ECHO, PREFIX};
 use allhands_worker::pool::THREAD_VARIABLES;
 use anyhow::Context;
 
@@ -46,7 +47,7 @@ struct Remote {
     /// When the last scan of the folder has begun, and when the next one may.
     scan: Option<(Instant, Instant)>,
     is_scan_wanted: bool,
-    variables: Variables,
+    surroundings: Surroundings,
 }
 
 impl BatchSetup {
@@ -76,7 +77,7 @@ impl BatchSetup {
             paths,
             scan: None,
             is_scan_wanted: false,
-            variables: Variables::new(),
+            surroundings: Surroundings::default(),
         };
         Ok(Self { instructions, remote: Some(remote) })
     }
@@ -92,9 +93,9 @@ impl BatchSetup {
             .map_or(Ok(true), |remote| Ok(remote.requirements.tools.shipment()?.is_portable))
     }
 
-    /// The variables of a batch, as of the last [`Self::update`].
-    pub(super) fn variables(&self) -> Variables {
-        self.remote.as_ref().map(|remote| remote.variables.clone()).unwrap_or_default()
+    /// The surroundings of a batch, as of the last [`Self::update`].
+    pub(super) fn surroundings(&self) -> Surroundings {
+        self.remote.as_ref().map(|remote| remote.surroundings.clone()).unwrap_or_default()
     }
 
     /// Adds what `command` needs.
@@ -115,7 +116,7 @@ impl BatchSetup {
         Ok(if changes { Admission::Changed } else { Admission::AsBefore })
     }
 
-    /// Scans the folder and the tools. Returns whether the batch's variables have changed.
+    /// Scans the folder and the tools. Returns whether the batch's surroundings have changed.
     pub(super) fn update(&mut self) -> anyhow::Result<bool> {
         let Some(remote) = &mut self.remote else { return Ok(false) };
         let tools = remote.requirements.tools.shipment()?;
@@ -123,19 +124,23 @@ impl BatchSetup {
         let named = resolved(&[&paths.files[..], &paths.shared].concat())?;
         let files = tools.files.iter().chain(&remote.requirements.scripts);
         paths.files.extend(files.filter(|file| !is_among(file, &named)).cloned());
+
         let begun = Instant::now();
         let check = if remote.scan.is_none() { Check::Walk } else { Check::Events };
-        let mut variables = [tools.variables, interpreter::name_files(&paths, check)?].concat();
+        let mut surroundings = tools.surroundings;
+        paths.add_to(&mut surroundings, check)?;
         let pause = match check {
             Check::Walk => SCAN_INTERVAL_MIN,
             _ => SCAN_INTERVAL_MIN.max(PAUSE_TO_SCAN_RATIO * begun.elapsed()),
         };
         remote.scan = Some((begun, Instant::now() + pause));
-        variables.push((ALLHANDS_COMMANDS.into(), "1".into()));
+
+        surroundings.runs_commands = true;
         // Otherwise the refusal of each worker would be printed too.
-        variables
+        surroundings
+            .variables
             .push((ALLHANDS_ECHO.into(), u8::from(self.instructions.prints_lines).to_string()));
-        Ok(std::mem::replace(&mut remote.variables, variables) != remote.variables)
+        Ok(std::mem::replace(&mut remote.surroundings, surroundings) != remote.surroundings)
     }
 
     /// How long a command that was told to come later has to wait.
@@ -148,7 +153,7 @@ impl BatchSetup {
 /// What makes an executor's variables those of this shell again.
 fn local_variables(args: &ParallelArgs) -> Vec<(OsString, Option<OsString>)> {
     let is_ours = |name: &OsString| {
-        name.as_bytes().starts_with(PREFIX.as_bytes()) && name != ALLHANDS_EXECUTOR
+        name.as_bytes().starts_with(PREFIX.as_bytes()) && name != executor_mark::NAME
     };
     let ours = std::env::vars_os().map(|(name, _)| name).filter(is_ours);
     let limits = if args.cores.is_none() { &THREAD_VARIABLES[..] } else { &[] };

@@ -16,6 +16,7 @@ use allhands::interpreter::{
 use allhands::{Cluster, TaskError, TaskErrorKind};
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
+use allhands_common::options::BatchOptions;
 use anyhow::anyhow;
 
 use super::batch_setup::{Admission, BatchSetup};
@@ -181,14 +182,15 @@ impl Batches {
 
     fn open_batch(&mut self) -> anyhow::Result<Batch> {
         let (options, call_number) = (self.options.clone(), self.call_number.clone());
-        let settings = Settings::new(options, Vec::new(), Some(call_number))?;
+        let settings = Settings::new(options, BatchOptions::default(), Some(call_number))?;
         let mut run = settings.open(None, None, None, READ_AHEAD)?;
         // A file that is written later is for a later line, which begins a batch of its own.
         run.set_writers(Writers::Consumer);
         run.set_total(self.total.take());
         let instructions = self.setup.instructions();
         let label = super::shell::name_of(&instructions.shell).display().to_string();
-        let part = task::function().part(&run, label, self.setup.variables(), instructions)?;
+        let part =
+            task::function().part(&run, label, self.setup.surroundings().into(), instructions)?;
         run.update_window();
         Ok(Batch { run, part, sent: HashMap::new(), is_sealed: false })
     }

@@ -23,9 +23,10 @@ use allhands::interpreter::{
     workspace,
 };
 use allhands_common::chain::chain;
+use allhands_common::hex;
 use allhands_common::net::random;
-use allhands_os::{hex, proc};
-use allhands_variables::{ALLHANDS_EXECUTOR, PREFIX};
+use allhands_os::executor_mark::Mark;
+use allhands_variables::PREFIX;
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
@@ -41,9 +42,9 @@ use process::{GRACE, Try};
 /// The command's number, as under GNU parallel.
 const NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
 
-/// Takes the place of the worker's id in the socket's variable, so that no command takes itself
+/// Takes the place of the worker's id in an executor's mark, so that no command takes itself
 /// for an executor.
-const COMMAND_MARK: &str = "command:";
+const COMMAND_MARK: &str = "command";
 
 /// The variables that all commands of this executor start from.
 static VARIABLES: OnceLock<BTreeMap<OsString, OsString>> = OnceLock::new();
@@ -120,8 +121,7 @@ pub(super) fn describe(
     let name = job_name(pattern);
     // With the id, a worker's refusal of this script concerns no other job.
     let id = hex::encode(&random::bytes::<16>()?);
-    let check = tools::check_for_release("allhands parallel");
-    let text = format!("#!/bin/sh\n# {id}\n{check}{}", tools::START_SCRIPT);
+    let text = format!("#!/bin/sh\n# {id}\n{}", tools::start_script());
     let (interpreter, arguments) = invocation.command_line(&["parallel-executor".into()])?;
     let arguments = arguments.iter().map(|word| word.display().to_string()).collect();
     interpreter::describe(Script { name, text, interpreter, is_portable }, arguments);
@@ -144,11 +144,11 @@ pub(crate) fn execute_here() -> anyhow::Result<()> {
 fn execute(mut variables: BTreeMap<OsString, OsString>) -> anyhow::Result<()> {
     // With ours, a command that uses allhands would take itself for a task.
     variables.retain(|name, _| !name.as_bytes().starts_with(PREFIX.as_bytes()));
-    // The worker finds escaped processes by the socket's path.
-    if let Some((_, socket)) = std::env::var(ALLHANDS_EXECUTOR).unwrap_or_default().split_once(':')
-    {
-        variables.insert(ALLHANDS_EXECUTOR.into(), format!("{COMMAND_MARK}{socket}").into());
-    }
+
+    // The worker finds escaped processes by the mark's socket.
+    let mark = Mark::of_this_process().map(|own| Mark::new(COMMAND_MARK, &own.socket));
+    variables.extend(mark.map(Mark::into_variable));
+
     VARIABLES.get_or_init(|| variables);
     function();
     ensure!(interpreter::enter(&HOOKS), "no worker has started this process");
@@ -159,11 +159,8 @@ fn execute(mut variables: BTreeMap<OsString, OsString>) -> anyhow::Result<()> {
 /// kills them.
 #[expect(clippy::disallowed_methods, reason = "they are not our children, so we cannot wait")]
 pub(super) fn wait_for_cancelled_commands() {
-    let mark = format!("{ALLHANDS_EXECUTOR}={COMMAND_MARK}");
-    let is_command = |process| {
-        let variables = proc::initial_environment(process);
-        variables.split(|byte| *byte == 0).any(|variable| variable.starts_with(mark.as_bytes()))
-    };
+    let is_command =
+        |process| Mark::of_process(process).is_some_and(|mark| mark.parent == COMMAND_MARK);
     let begun = Instant::now();
     while begun.elapsed() < 2 * GRACE && orphans::descendants().into_iter().any(is_command) {
         std::thread::sleep(GRACE / 32);

@@ -11,14 +11,13 @@ use std::path::{self, Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use allhands::interpreter::RootKind;
-use allhands_common::options::variables::Variables;
-use allhands_variables::{ALLHANDS_LIBRARIES_TREE, ALLHANDS_PYTHON_TREE};
+use allhands_common::options::{BatchOptions, Variables};
 use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
 
 use super::driver::Executable;
 use crate::tools::lookup::{self, Interpreter, is_python};
-use crate::tools::{ALLHANDS, Entry, START_SCRIPT, Tools, register};
+use crate::tools::{ALLHANDS, Entry, Tools, register, start_script};
 
 const DESCRIBE: &str = "from allhands._driver import describe; describe()";
 
@@ -46,10 +45,8 @@ pub(super) struct Program {
     pub(super) start_script: String,
     /// Whether it can run on any kind of processor.
     pub(super) is_portable: bool,
-    /// The variables that name its trees.
-    pub(super) variables: Variables,
-    /// Whether a worker before 0.1.5 would start it without something that it needs.
-    pub(super) has_tools: bool,
+    /// Its trees and tools, and the variables that it needs.
+    pub(super) options: BatchOptions,
 }
 
 /// A program that needs nothing of this machine.
@@ -60,10 +57,9 @@ impl Default for Program {
             executable: Executable::OfWorker(OsString::new()),
             arguments: Vec::new(),
             code: Vec::new(),
-            start_script: START_SCRIPT.into(),
+            start_script: start_script(),
             is_portable: true,
-            variables: Variables::new(),
-            has_tools: false,
+            options: BatchOptions::default(),
         }
     }
 }
@@ -76,6 +72,7 @@ struct PythonDescription {
     code: Vec<PathBuf>,
     start_script: String,
     is_portable: bool,
+    /// The encoded options of its call.
     variables: BTreeMap<String, String>,
     /// The installed files, the standard library, the packages and the editable ones.
     roots: Option<[Vec<PathBuf>; 4]>,
@@ -88,7 +85,7 @@ impl Program {
         let arguments = arguments.to_vec();
         if Path::new(typed).ends_with(ALLHANDS) {
             let (name, executable) = (ALLHANDS.into(), Executable::OfWorker(ALLHANDS.into()));
-            let program = Self { name, executable, arguments, has_tools: true, ..Self::default() };
+            let program = Self { name, executable, arguments, ..Self::default() };
             return program.with(tools);
         }
         let path = find_executable(typed)?;
@@ -120,17 +117,16 @@ impl Program {
         }
         if is_python(&path) {
             // Through a pipe, Python would print only every few thousand bytes.
-            program.variables.push(("PYTHONUNBUFFERED".into(), "1".into()));
+            program.options.surroundings.variables.push(("PYTHONUNBUFFERED".into(), "1".into()));
         }
         Self { name, executable, arguments, ..program }.with(tools)
     }
 
     fn with(mut self, mut tools: Tools) -> anyhow::Result<Self> {
-        let needs = tools.shipment()?;
-        self.variables.extend(needs.variables);
-        self.code.extend(needs.files);
-        self.is_portable &= needs.is_portable;
-        self.has_tools |= tools.sends_any();
+        let shipment = tools.shipment()?;
+        self.options.inherit(&shipment.surroundings.into());
+        self.code.extend(shipment.files);
+        self.is_portable &= shipment.is_portable;
         Ok(self)
     }
 
@@ -149,13 +145,16 @@ impl Program {
         typed: &OsStr,
         arguments: Vec<OsString>,
     ) -> anyhow::Result<Self> {
+        let mut options = BatchOptions::default();
         let stamp = register([(path.clone(), RootKind::Installed)])?;
+        options.surroundings.trees.libraries.stamp = Some(stamp);
+
         Ok(Self {
             name,
             executable: Executable::Sent { path: path.into(), typed: typed.into() },
             arguments,
             is_portable: false,
-            variables: vec![(ALLHANDS_LIBRARIES_TREE.into(), stamp)],
+            options,
             ..Self::default()
         })
     }
@@ -167,34 +166,27 @@ impl Program {
         let described = described.output().with_context(|| format!("cannot start {shown}"))?;
         let errors = String::from_utf8_lossy(&described.stderr);
         ensure!(described.status.success(), "{}", errors.trim());
+
         // The environment's hooks may have printed before.
         let line = described.stdout.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
         let description: PythonDescription = serde_json::from_slice(line.unwrap_or_default())
             .with_context(|| {
                 format!("cannot read the paths of the environment of {shown}, which must be UTF-8")
             })?;
+
         let PythonDescription { name, script_argument, code, start_script, is_portable, .. } =
             description;
-        let mut variables = Variables::from_iter(description.variables);
+        let mut options = BatchOptions::from(Variables::from_iter(description.variables));
         if let Some(roots) = description.roots {
             let kinds =
                 [RootKind::Installed, RootKind::StandardLibrary, RootKind::Packages, RootKind::Own];
             let roots = roots.into_iter().zip(kinds);
             let roots = roots.flat_map(|(paths, kind)| paths.into_iter().map(move |it| (it, kind)));
-            variables.push((ALLHANDS_PYTHON_TREE.into(), register(roots)?));
+            options.surroundings.trees.python.stamp = Some(register(roots)?);
         }
+
         let executable = Executable::Python { script_argument };
-        let has_tools = false;
-        Ok(Self {
-            name,
-            executable,
-            arguments,
-            code,
-            start_script,
-            is_portable,
-            variables,
-            has_tools,
-        })
+        Ok(Self { name, executable, arguments, code, start_script, is_portable, options })
     }
 }
 

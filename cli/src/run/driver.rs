@@ -7,7 +7,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `attempt` | runs the program once, and reports its end |
-//! | `surroundings`, `guard`, `stop` | build its command, and end its processes |
+//! | `program`, `guard`, `stop` | build its command, and end its processes |
 //! | `uplink`, `reporter` | talk to the leader, and send it the output |
 //! | `schedule`, `quiet` | decide when files are saved, and when checkpoints are whole |
 //! | `saver`, `warnings` | make each save, and say what it lacks |
@@ -19,13 +19,13 @@ mod attempt;
 mod copies;
 mod guard;
 mod packs;
+mod program;
 mod quiet;
 mod reporter;
 mod restore;
 mod saver;
 mod schedule;
 mod stop;
-mod surroundings;
 mod unsendable;
 mod uplink;
 mod warnings;
@@ -42,13 +42,10 @@ use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::net::identity::IdentityFiles;
 use allhands_common::net::random;
-use allhands_common::wire::driver::{Credential, Restart};
-use allhands_os::hex;
+use allhands_common::options::process;
+use allhands_common::wire::driver::Restart;
 use allhands_os::observe::unobserved;
 use allhands_store::scratch::Directory;
-use allhands_variables::{
-    ALLHANDS_DRIVER_CREDENTIAL, ALLHANDS_DRIVER_SAVES, ALLHANDS_DRIVER_WARNINGS,
-};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
@@ -56,6 +53,7 @@ use tokio::runtime::Builder;
 use crate::exit;
 use crate::tools::{self, CommandVariables};
 use attempt::Attempt;
+use program::Connection;
 use reporter::Reporter;
 pub(super) use saver::SaveSettings;
 use uplink::Uplink;
@@ -145,9 +143,8 @@ fn fail(error: &anyhow::Error) {
 }
 
 fn supervise(launch: &Launch) -> anyhow::Result<()> {
-    let encoded =
-        std::env::var(ALLHANDS_DRIVER_CREDENTIAL).ok().and_then(|text| hex::decode(&text));
-    let credential: Credential = codec::decode(&encoded.context("the worker gave no credential")?)?;
+    let credential = process::placement().credential.as_ref();
+    let credential = credential.context("the worker gave no credential")?;
     let scratch = Directory::temporary()?;
     let identity = IdentityFiles {
         directory: scratch.path().join("identity"),
@@ -157,14 +154,21 @@ fn supervise(launch: &Launch) -> anyhow::Result<()> {
         reset_key: random::bytes()?,
     };
     identity.save().context("cannot save the program's credential")?;
+
+    let warnings_file = scratch.path().join("warnings");
     let variables = START_VARIABLES.get().cloned().unwrap_or_default();
-    let mut command =
-        surroundings::command(launch, variables, &credential.coordinators, &identity.directory);
+    let connection = Connection {
+        coordinators: &credential.coordinators,
+        identity: &identity.directory,
+        warnings_file: &warnings_file,
+    };
+    let command = program::command(launch, variables, connection);
 
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _entered = runtime.enter();
     let client = uplink::client(&identity.directory, &credential.coordinators)?;
     let mut reporter = Reporter::new(Uplink::new(&runtime, &client));
+
     let restart = credential.restart.map(|restart| {
         let why = match restart {
             Restart::Interrupted => "its worker or its process was lost",
@@ -172,12 +176,11 @@ fn supervise(launch: &Launch) -> anyhow::Result<()> {
         };
         format!("the program starts again, because {why}")
     });
-    let settings = match std::env::var(ALLHANDS_DRIVER_SAVES) {
-        Ok(settings) => codec::decode(&hex::decode(&settings).context("the job is damaged")?)?,
-        Err(_) => SaveSettings::OF_EARLIER_JOB,
+    let settings = match &process::surroundings().driver.saves {
+        Some(settings) => codec::decode(settings).context("the job is damaged")?,
+        None => SaveSettings::OF_EARLIER_JOB,
     };
-    let warnings_file = scratch.path().join("warnings");
-    command.env(ALLHANDS_DRIVER_WARNINGS, &warnings_file);
+
     let saver_uplink = Uplink::new(&runtime, &client);
     Attempt { command, settings, saver_uplink, restart, warnings_file }.run(&mut reporter)?;
     runtime.block_on(client.close());

@@ -7,9 +7,10 @@ use std::time::{Duration, SystemTime};
 use allhands::interpreter::warnings;
 use allhands_calls::outputs::collection::{Collection, Redirection, newest_change};
 use allhands_common::failure::Cause;
+use allhands_common::hex;
 use allhands_common::id::JobId;
+use allhands_common::path::PathBytes;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_os::hex;
 use allhands_os::shell::quote_lossy;
 use anyhow::{Context, anyhow, bail, ensure};
 use tokio::task::spawn_blocking;
@@ -35,14 +36,14 @@ pub(super) enum Target<'a> {
 pub(super) fn describe(replaceable: &[PathBuf]) -> String {
     let time =
         newest_change(replaceable).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    format!("{} {}", time.as_nanos(), hex::encode_paths(replaceable))
+    format!("{} {}", time.as_nanos(), hex::encode_paths(&PathBytes::from_paths(replaceable)))
 }
 
 /// Reads what [`describe`] has written.
 fn parse_description(description: &str) -> Option<(SystemTime, Vec<PathBuf>)> {
     let (nanoseconds, paths) = description.split_once(' ')?;
     let newest_change = SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds.parse().ok()?);
-    Some((newest_change, hex::decode_paths(paths)))
+    Some((newest_change, PathBytes::to_paths(&hex::decode_paths(paths))))
 }
 
 /// Writes the job's files, and returns the program's exit status. A job without one is an error,

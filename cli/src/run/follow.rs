@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use allhands_common::bulk::Bulk;
+use allhands_common::hex;
 use allhands_common::id::JobId;
+use allhands_common::path::PathBytes;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::driver::{OUTPUT_BYTES_MAX, OutputPage, Phase};
 use allhands_common::wire::printout::{Printout, Stream};
 use allhands_common::wire::saves::{ProgramPage, Save};
-use allhands_os::hex;
 use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
@@ -75,6 +76,7 @@ impl Files {
         // The files are then the outputs of its call.
         let save = save.filter(|_| is_saved || !matches!(outcome, Some(Ok(_))));
         let outputs = hex::decode_paths(output.output_paths_hex.as_deref().unwrap_or_default());
+        let outputs = PathBytes::to_paths(&outputs);
         let collection = output.collection.unwrap_or_default();
         Self { outcome, outputs, collection, save, is_saved, now }
     }

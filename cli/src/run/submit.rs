@@ -2,28 +2,27 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{self, Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use allhands::interpreter::trees::{Check, NamedPaths, expand_home, resolved};
-use allhands::interpreter::{self, CallOptions, EnvSettings, Script, Settings};
+use allhands::interpreter::{CallOptions, EnvSettings, Script, Settings};
 use allhands_common::codec;
-use allhands_common::frame::SAVE_VERSION;
+use allhands_common::hex;
 use allhands_common::id::JobId;
 use allhands_common::net::random;
-use allhands_common::options::variables::Variables;
+use allhands_common::options::process::run_context;
+use allhands_common::options::{BatchOptions, RunContext, Variables};
+use allhands_common::path::PathBytes;
 use allhands_common::wire::driver::COMMAND_BYTES_MAX;
 use allhands_common::wire::history::without_middle;
-use allhands_os::hex;
 use allhands_os::shell::quote_lossy;
 use allhands_store::tree::is_system_path;
 use allhands_variables::{
-    ALLHANDS_DRIVER, ALLHANDS_DRIVER_CHECKPOINTS, ALLHANDS_DRIVER_COLLECTION,
-    ALLHANDS_DRIVER_COMMAND, ALLHANDS_DRIVER_ID, ALLHANDS_DRIVER_SAVES, ALLHANDS_ECHO,
-    ALLHANDS_ENV, ALLHANDS_FILES, ALLHANDS_N_JOBS, ALLHANDS_OBSERVE, ALLHANDS_OUTPUTS,
-    ALLHANDS_RESUME, ALLHANDS_SEND_ENVIRONMENT, ALLHANDS_SHARE,
+    ALLHANDS_ECHO, ALLHANDS_ENV, ALLHANDS_FILES, ALLHANDS_N_JOBS, ALLHANDS_OBSERVE,
+    ALLHANDS_OUTPUTS, ALLHANDS_RESUME, ALLHANDS_SEND_ENVIRONMENT, ALLHANDS_SHARE,
 };
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{Access, FileType, access, fstat};
@@ -35,7 +34,7 @@ use crate::args::RunArgs;
 use crate::operator::AdminClient;
 use crate::output;
 use crate::parallel::LineAsProgram;
-use crate::tools::{Tools, check_for_release};
+use crate::tools::Tools;
 
 /// The variables of this shell that allhands itself reads in a program.
 const SETTINGS: [&str; 7] = [
@@ -58,14 +57,14 @@ pub(super) struct Submission {
     script: Script,
     launch: Launch,
     paths: NamedPaths,
-    variables: Variables,
-    saves: SaveSettings,
+    options: BatchOptions,
 }
 
 impl Submission {
     pub(super) fn new(args: &RunArgs) -> anyhow::Result<Self> {
         ensure!(!args.keep.is_zero(), "with `--keep 0s`, the program's files would be lost");
         check_standard_input()?;
+
         let args = &mut args.clone();
         let line = LineAsProgram::of(args)?;
         let is_line = line.is_some();
@@ -75,92 +74,46 @@ impl Submission {
                 LineAsProgram { tools: Tools::new(&args.tool)?, scripts: vec![], variables: vec![] }
             }
         };
-        let Program {
-            name,
-            executable,
-            arguments,
-            code,
-            start_script,
-            is_portable,
-            variables,
-            has_tools,
-        } = Program::find(&args.command, tools)?;
-        let EnvSettings { mut paths, env } = EnvSettings::from_env();
-        paths.files.retain(|path| path.exists());
-        let checkpoints =
-            resolved(&Vec::from_iter(args.checkpoints.iter().cloned().map(expand_home)))?;
-        add_paths(&mut paths, args, &checkpoints)?;
-        if paths.shared.is_empty() && paths.files.is_empty() {
-            output::notice(
-                "allhands: the program sees only its code. `--share .` adds this folder, also for \
-                 the files that its tasks write",
-            );
-        }
-        add_checkpoints(&mut paths, &checkpoints)?;
-        let writable = resolved(&paths.writable())?;
-        warn_of_links(&resolved(&paths.shared)?, &writable);
-        let collection = files::describe(&writable);
-        add_own_folder(&mut paths, [code, scripts].concat())?;
-        warn_of_unsent_files(&args.command[1..], &paths)?;
-        let own = vec![
-            (ALLHANDS_DRIVER.into(), "1".into()),
-            (ALLHANDS_DRIVER_COLLECTION.into(), collection),
-        ];
-        let mut variables = [variables, env, own].concat();
-        variables.push((ALLHANDS_DRIVER_COMMAND.into(), quote_command(&args.command)));
-        for name in &args.env {
-            ensure!(
-                !name.contains('='),
-                "`--env` takes only a name: write `{name} allhands run --env {} …`",
-                name.split('=').next().unwrap_or_default()
-            );
-            let value = std::env::var(name).with_context(|| format!("cannot send ${name}"))?;
-            variables.push((name.clone(), value));
-        }
+        let Program { name, executable, arguments, code, start_script, is_portable, mut options } =
+            Program::find(&args.command, tools)?;
+
+        let EnvSettings { paths, env } = EnvSettings::from_env();
+        let JobFiles { paths, checkpoints, collection } =
+            JobFiles::new(paths, args, [code, scripts].concat())?;
+
+        // The commands of a line write the checkpoints, whole and without a pause. Its log tells
+        // which of them a save lacks.
+        let saves = SaveSettings {
+            interval: args.save_every,
+            quiet_time: if is_line { Duration::ZERO } else { args.checkpoints_quiet },
+            checkpoints: checkpoints.into_iter().map(Into::into).collect(),
+        };
+        let mut encoded_saves = Vec::new();
+        codec::encode(&saves, &mut encoded_saves)?;
+
+        options.is_driver = true;
+        let surroundings = &mut options.surroundings;
+        surroundings.variables.extend([env, named_variables(&args.env)?].concat());
+        surroundings.driver.command = Some(quote_command(&args.command));
+        surroundings.driver.collection = Some(collection);
+        surroundings.driver.saves = Some(encoded_saves.into());
+
+        // With the id, a worker's refusal of this script concerns no other job.
         let id = hex::encode(&random::bytes::<16>()?);
+        let text = format!("#!/bin/sh\n# {id}\n{start_script}");
+
         let mut settings = program_settings(args)?;
         settings.extend(shell_variables);
-        let (interval, mut quiet_time) = (args.save_every, args.checkpoints_quiet);
-        if is_line {
-            // Its commands write the checkpoints, whole and without a pause. Its log tells which
-            // of them a save lacks.
-            settings.retain(|(name, _)| name != ALLHANDS_DRIVER_CHECKPOINTS);
-            quiet_time = Duration::ZERO;
-        }
-        settings.push((ALLHANDS_DRIVER_ID.into(), id.clone().into()));
-        // With the id, a worker's refusal of this script concerns no other job.
-        let check = match (checkpoints.is_empty(), has_tools) {
-            (false, _) => check_for_release("--checkpoints"),
-            (true, true) => check_for_release("this command, with its tools,"),
-            (true, false) => String::new(),
-        };
-        let text = format!("#!/bin/sh\n# {id}\n{check}{start_script}");
-        let checkpoints = checkpoints.into_iter().map(Into::into).collect();
+        settings.extend(context_settings(id, &args.checkpoints, is_line)?);
+
         Ok(Self {
             name: args.name.clone().unwrap_or_else(|| name.clone()),
             keep: args.keep,
             script: Script { name, text, interpreter: PathBuf::new(), is_portable },
             launch: Launch { executable, arguments, settings },
             paths,
-            variables,
-            saves: SaveSettings { interval, quiet_time, checkpoints },
+            options,
         })
-    }
-
-    /// Has the driver save the program's files, if a cluster of this `protocol` can keep them.
-    pub(super) fn ask_for_saves(&mut self, protocol: u16) -> anyhow::Result<()> {
-        if protocol < SAVE_VERSION {
-            ensure!(
-                self.saves.checkpoints.is_empty(),
-                "the cluster cannot keep checkpoints, because some coordinator is down or has a \
-                 release before 0.1.5: upgrade and start all coordinators"
-            );
-            return Ok(());
-        }
-        let mut encoded = Vec::new();
-        codec::encode(&self.saves, &mut encoded)?;
-        self.variables.push((ALLHANDS_DRIVER_SAVES.into(), hex::encode(&encoded)));
-        Ok(())
     }
 
     /// Blocks until the job needs this process no more. Sets `opened` as soon as there is a job.
@@ -169,10 +122,10 @@ impl Submission {
         client: &AdminClient,
         opened: &OnceLock<JobId>,
     ) -> anyhow::Result<JobId> {
-        let Self { name, keep, script, launch, paths, mut variables, .. } = self;
+        let Self { name, keep, script, launch, paths, mut options } = self;
         let function = driver::register(script);
-        variables.extend(interpreter::name_files(&paths, Check::Walk)?);
-        let settings = Settings::new(CallOptions::UNSET, variables, None)?;
+        paths.add_to(&mut options.surroundings, Check::Walk)?;
+        let settings = Settings::new(CallOptions::UNSET, options, None)?;
         let job = connect_as_program(client)?.detached(name, keep)?;
         opened.get_or_init(|| job.id());
         drop(job.submit(function.call(&(launch,), &settings, None))?);
@@ -186,6 +139,73 @@ impl Submission {
         }
         Ok(job.leave()?)
     }
+}
+
+/// The files that go with a program, and those that come back.
+struct JobFiles {
+    paths: NamedPaths,
+    /// Resolved paths.
+    checkpoints: Vec<PathBuf>,
+    /// What whoever collects the job is told.
+    collection: String,
+}
+
+impl JobFiles {
+    /// Adds the flags and the program's `code` to the `paths` that the shell's variables name.
+    fn new(mut paths: NamedPaths, args: &RunArgs, code: Vec<PathBuf>) -> anyhow::Result<Self> {
+        let checkpoints =
+            resolved(&Vec::from_iter(args.checkpoints.iter().cloned().map(expand_home)))?;
+        paths.files.retain(|path| path.exists());
+        add_paths(&mut paths, args, &checkpoints)?;
+        if paths.shared.is_empty() && paths.files.is_empty() {
+            output::notice(
+                "allhands: the program sees only its code. `--share .` adds this folder, also for \
+                 the files that its tasks write",
+            );
+        }
+        add_checkpoints(&mut paths, &checkpoints)?;
+
+        // The program may replace files only where the user has said so. This therefore comes before
+        // its own folder is added, in which it may only make new ones.
+        let writable = resolved(&paths.writable())?;
+        warn_of_links(&resolved(&paths.shared)?, &writable);
+        let collection = files::describe(&writable);
+
+        add_own_folder(&mut paths, code)?;
+        warn_of_unsent_files(&args.command[1..], &paths)?;
+        Ok(Self { paths, checkpoints, collection })
+    }
+}
+
+/// The variables of `--env`, with the values that they have in this shell.
+fn named_variables(names: &[String]) -> anyhow::Result<Variables> {
+    let with_value = |name: &String| {
+        if let Some((bare, _)) = name.split_once('=') {
+            bail!("`--env` takes only a name: write `{name} allhands run --env {bare} …`");
+        }
+        let value = std::env::var(name).with_context(|| format!("cannot send ${name}"))?;
+        Ok((name.clone(), value))
+    };
+    names.iter().map(with_value).collect()
+}
+
+/// Encodes the part of the program's [`RunContext`] that its job stores.
+fn context_settings(
+    id: String,
+    checkpoints: &[PathBuf],
+    is_line: bool,
+) -> anyhow::Result<Vec<(String, OsString)>> {
+    checkpoints.iter().try_for_each(|path| check_list_item(path))?;
+
+    // The commands of a line write the checkpoints, and so must see them.
+    let mut context = RunContext { id: Some(id), ..RunContext::default() };
+    if !is_line {
+        context.checkpoints.clone_from(&run_context().checkpoints);
+        context.checkpoints.extend(PathBytes::from_paths(checkpoints));
+    }
+
+    let variables = context.into_variables().into_iter();
+    Ok(variables.map(|(name, value)| (name, OsString::from_vec(value))).collect())
 }
 
 fn quote_command(command: &[OsString]) -> String {
@@ -317,18 +337,23 @@ fn program_settings(args: &RunArgs) -> anyhow::Result<Vec<(String, OsString)>> {
         (ALLHANDS_SHARE, &args.share),
         (ALLHANDS_FILES, &args.files),
         (ALLHANDS_OUTPUTS, &args.outputs),
-        (ALLHANDS_DRIVER_CHECKPOINTS, &args.checkpoints),
         (ALLHANDS_ENV, &names),
     ] {
         let mut list = std::env::var_os(name).unwrap_or_default();
         for item in given {
-            ensure!(
-                !item.as_os_str().as_bytes().iter().any(|byte| b":,".contains(byte)),
-                "{item:?} contains `:` or `,`: repeat the flag for each name, or name a folder above"
-            );
+            check_list_item(item)?;
             list.extend([":".as_ref(), item.as_os_str()]);
         }
         settings.extend((!list.is_empty()).then(|| (name.into(), list)));
     }
     Ok(settings)
+}
+
+/// Such a path reaches the program in a list, with these separators.
+fn check_list_item(item: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !item.as_os_str().as_bytes().iter().any(|byte| b":,".contains(byte)),
+        "{item:?} contains `:` or `,`: repeat the flag for each name, or name a folder above"
+    );
+    Ok(())
 }

@@ -4,10 +4,10 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use allhands_common::codec;
-use allhands_common::options::variables::Variables;
-use allhands_os::hex;
-use allhands_variables::ALLHANDS_DRIVER_TOOLS;
+use allhands_common::options::BatchOptions;
+use allhands_common::options::process::run_context;
 use anyhow::Context;
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -53,8 +53,8 @@ pub(super) struct Launcher {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Inheritance {
     pub(super) plan: Plan,
-    /// The variables that name the tree.
-    pub(super) tree: Variables,
+    /// Options that only name the tree.
+    pub(super) tree: BatchOptions,
 }
 
 impl Plan {
@@ -85,8 +85,8 @@ impl Launcher {
 }
 
 impl Inheritance {
-    pub(super) fn from_env() -> anyhow::Result<Option<Self>> {
-        std::env::var(ALLHANDS_DRIVER_TOOLS).ok().as_deref().map(decode).transpose()
+    pub(super) fn of_this_program() -> anyhow::Result<Option<Self>> {
+        run_context().tools.as_deref().map(decode).transpose()
     }
 
     pub(super) fn has_environment_with(&self, path: &Path) -> bool {
@@ -94,13 +94,13 @@ impl Inheritance {
     }
 }
 
-pub(super) fn encode(value: &impl Serialize) -> anyhow::Result<String> {
+pub(super) fn encode(value: &impl Serialize) -> anyhow::Result<Bytes> {
     let mut bytes = Vec::new();
     codec::encode(value, &mut bytes)?;
-    Ok(hex::encode(&bytes))
+    Ok(bytes.into())
 }
 
-pub(super) fn decode<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
-    let decoded = hex::decode(text).and_then(|bytes| codec::decode(&bytes).ok());
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> anyhow::Result<T> {
+    let decoded = codec::decode(bytes).ok();
     decoded.context("cannot read the job's list of tools: give the worker the release of the job")
 }

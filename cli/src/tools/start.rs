@@ -12,15 +12,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use allhands_common::hex;
 use allhands_common::net::random;
-use allhands_os::hex;
+use allhands_common::options::process::{self, placement, surroundings};
+use allhands_common::options::released::LIBRARIES_CHECK;
+use allhands_common::options::{BatchOptions, RunContext};
+use allhands_os::shell;
 use allhands_store::tree::{is_system_path, under_root};
-use allhands_variables::{
-    ALLHANDS_COMMAND_LIBRARIES, ALLHANDS_DRIVER_TOOLS, ALLHANDS_LIBRARIES_TREE,
-    ALLHANDS_LIBRARIES_TREE_COPY, ALLHANDS_LIBRARIES_TREE_ERROR, ALLHANDS_LIBRARIES_TREE_LIBRARIES,
-    ALLHANDS_LIBRARIES_TREE_LISTING, ALLHANDS_LIBRARIES_TREE_ROOT, ALLHANDS_RELOCATES,
-    ALLHANDS_TOOLS, ALLHANDS_WORKER_COMMAND, ALLHANDS_WORKER_NAME,
-};
+use allhands_variables::ALLHANDS_WORKER_NAME;
 use anyhow::{Context, bail, ensure};
 
 use super::lookup::{find_in, is_executable};
@@ -28,9 +27,9 @@ use super::plan::{self, Inheritance, Launcher, Plan};
 
 /// The start script of anything but Python, after its first line. It prints the variables that the
 /// shell was given, since a shell drops those with odd names, such as exported functions.
-pub(crate) const START_SCRIPT: &str = r#"[ -z "${ALLHANDS_LIBRARIES_TREE_ERROR:-}" ] || { echo "$ALLHANDS_LIBRARIES_TREE_ERROR" >&2; exit 78; }
-cat /proc/$$/environ || exit 78
-"#;
+pub(crate) fn start_script() -> String {
+    format!("{LIBRARIES_CHECK}\ncat /proc/$$/environ || exit 78\n")
+}
 
 const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
@@ -39,19 +38,20 @@ pub(crate) type CommandVariables = BTreeMap<OsString, OsString>;
 /// Runs the job's start script, which prints variables, each followed by a zero byte. Returns the
 /// variables of the job's commands, or why this worker cannot run them.
 pub(crate) fn start(mut script: Command) -> anyhow::Result<CommandVariables> {
-    let plan = std::env::var(ALLHANDS_TOOLS).ok();
-    let plan: Option<Plan> = plan.as_deref().map(plan::decode).transpose()?;
+    let plan: Option<Plan> = surroundings().tools.as_deref().map(plan::decode).transpose()?;
     if plan.is_some() {
         // The helper has added all libraries of the tree, as for a single executable.
         script.env_remove(LIBRARY_PATH);
         script.envs(std::env::var_os(LIBRARY_PATH).map(|own| (LIBRARY_PATH, own)));
     }
+
     let ended = script.stdin(Stdio::null()).output();
     let ended = ended.context("cannot execute the program's start script")?;
     ensure!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr).trim());
+
     let mut variables = parse_variables(&ended.stdout);
     if let Some(plan) = plan {
-        prepare(&plan, &Tree::from_env(), &mut variables)?;
+        prepare(&plan, &Tree::of_this_worker(), &mut variables)?;
         pass_on(plan, &mut variables)?;
     }
     Ok(variables)
@@ -67,17 +67,18 @@ fn parse_variables(printed: &[u8]) -> CommandVariables {
 
 fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow::Result<()> {
     // Python's start script does not look at this tree.
-    if let Ok(error) = std::env::var(ALLHANDS_LIBRARIES_TREE_ERROR) {
-        bail!(error);
+    if let Some(error) = &placement().trees.libraries.error {
+        bail!("{error}");
     }
     let worker = std::env::var(ALLHANDS_WORKER_NAME).unwrap_or_default();
     if let (Some(obstacle), Some(_)) = (&plan.relocation_obstacle, &tree.root) {
-        let why = std::env::var(ALLHANDS_RELOCATES).unwrap_or_default();
+        let why = placement().relocation_reason.as_deref().unwrap_or_default();
         bail!(
             "worker {worker} relocates your files, because {why}. There, {obstacle}. Use a worker \
              that `allhands status` shows with `paths=same`"
         );
     }
+
     let place =
         |directories: &[OsString]| Vec::from_iter(directories.iter().map(|one| tree.place(one)));
     let mut first = Vec::from_iter(write_launchers(plan, tree)?);
@@ -88,6 +89,7 @@ fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow
     last.extend(own.parent().filter(|_| own.ends_with(super::ALLHANDS)).map(PathBuf::from));
     extend_list(variables, "PATH", first, last);
     extend_list(variables, LIBRARY_PATH, tree.libraries_for_all(plan), Vec::new());
+
     for (name, value) in &plan.variables {
         variables.entry(name.clone()).or_insert_with(|| tree.relocate(value, &plan.prefixes));
     }
@@ -96,6 +98,7 @@ fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow
     {
         variables.entry("PYTHONPYCACHEPREFIX".into()).or_insert_with(|| cache.into());
     }
+
     let search_path = variables.get(OsStr::new("PATH")).cloned().unwrap_or_default();
     let missing = plan.required.iter().filter(|name| find_in(&search_path, name).is_none());
     let missing: Vec<_> = missing.map(|name| name.to_string_lossy()).collect();
@@ -108,14 +111,19 @@ fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow
     Ok(())
 }
 
+/// Lets the program of `run` name these tools in its own calls.
 fn pass_on(plan: Plan, variables: &mut CommandVariables) -> anyhow::Result<()> {
-    let names = [ALLHANDS_LIBRARIES_TREE, ALLHANDS_LIBRARIES_TREE_LISTING];
-    let with_value = |name: &str| std::env::var(name).ok().map(|value| (name.to_owned(), value));
-    let tree: Vec<_> = names.into_iter().filter_map(with_value).collect();
-    if !tree.is_empty() || !plan.launchers.is_empty() {
-        let inheritance = Inheritance { plan: Plan { required: Vec::new(), ..plan }, tree };
-        variables.insert(ALLHANDS_DRIVER_TOOLS.into(), plan::encode(&inheritance)?.into());
+    let mut tree = BatchOptions::default();
+    tree.surroundings.trees.libraries = surroundings().trees.libraries.clone();
+    if tree.surroundings.trees.libraries.stamp.is_none() && plan.launchers.is_empty() {
+        return Ok(());
     }
+
+    // The start script may have filled in other parts of the context.
+    let mut context = RunContext::take_from(&mut process::select_own(variables.clone()));
+    let inheritance = Inheritance { plan: Plan { required: Vec::new(), ..plan }, tree };
+    context.tools = Some(plan::encode(&inheritance)?);
+    variables.extend(process::environment(context.into_variables()));
     Ok(())
 }
 
@@ -149,10 +157,11 @@ fn launcher_text(launcher: &Launcher, plan: &Plan, tree: &Tree) -> Vec<u8> {
     let libraries = own.map(|own| tree.libraries_for_tool(own, plan)).unwrap_or_default();
     if !libraries.is_empty() {
         text.extend(b"export LD_LIBRARY_PATH=");
-        text.extend(quote(&join(&libraries)));
+        text.extend(shell::quote(join(&libraries)).as_bytes());
         text.extend(b"\"${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}\"\n");
     }
-    let mut words = Vec::new();
+
+    let mut words: Vec<OsString> = Vec::new();
     if let Some((interpreter, option)) = &launcher.interpreter {
         words.push(tree.place(interpreter).into());
         words.extend(option.clone());
@@ -162,19 +171,18 @@ fn launcher_text(launcher: &Launcher, plan: &Plan, tree: &Tree) -> Vec<u8> {
         true => launcher.path.clone(),
         false => tree.place(&launcher.path).into(),
     });
+
     text.extend(b"exec ");
-    text.extend(words.iter().flat_map(|word| [quote(word), b" ".into()]).flatten());
+    for word in words {
+        text.extend(shell::quote(word).as_bytes());
+        text.push(b' ');
+    }
     text.extend(b"\"$@\"\n");
     text
 }
 
 fn own_executable() -> OsString {
-    std::env::var_os(ALLHANDS_WORKER_COMMAND).unwrap_or_default()
-}
-
-fn quote(word: &OsStr) -> Vec<u8> {
-    let parts: Vec<_> = word.as_bytes().split(|byte| *byte == b'\'').collect();
-    [b"'", &parts.join(&br"'\''"[..])[..], b"'"].concat()
+    placement().worker_command.as_deref().map(Into::into).unwrap_or_default()
 }
 
 fn extend_list(
@@ -215,14 +223,14 @@ struct Tree {
 }
 
 impl Tree {
-    fn from_env() -> Self {
-        let value = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let list = |name: &str| split(&value(name).unwrap_or_default());
+    fn of_this_worker() -> Self {
+        let placed = &placement().trees.libraries;
+        let list = |text: &Option<String>| split(text.as_deref().unwrap_or_default().as_ref());
         Self {
-            copy: value(ALLHANDS_LIBRARIES_TREE_COPY).map(Into::into),
-            root: value(ALLHANDS_LIBRARIES_TREE_ROOT).map(Into::into),
-            libraries: list(ALLHANDS_LIBRARIES_TREE_LIBRARIES),
-            for_commands: list(ALLHANDS_COMMAND_LIBRARIES),
+            copy: placed.copy.as_deref().map(Into::into),
+            root: placed.root().map(|root| root.to_path_buf()),
+            libraries: list(&placed.library_path),
+            for_commands: list(&placement().command_library_path),
         }
     }
 

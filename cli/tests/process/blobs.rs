@@ -127,6 +127,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::DataPlane) -> Config {
             platform: platform::of_this_machine(),
         },
         launch: Launch::Daemon(DaemonLaunch {
+            executable: None,
             programs_dir: dir.join("programs"),
             helper: PathBuf::from("/proc/self/exe"),
             users: allhands_worker::users::Users::Single(None),

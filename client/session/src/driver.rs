@@ -3,19 +3,16 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
+use allhands_common::options::process::run_context;
 use allhands_os::shell::quote_lossy;
 use allhands_os::variables;
-use allhands_variables::{ALLHANDS_DRIVER_ID, ALLHANDS_DRIVER_WARNINGS};
 
 use crate::advice::Advice;
 
 /// Whether `allhands run` has started this program.
 pub fn is_present() -> bool {
-    static IS_PRESENT: LazyLock<bool> =
-        LazyLock::new(|| variables::at_start(ALLHANDS_DRIVER_ID).is_some());
-    *IS_PRESENT
+    run_context().id.is_some()
 }
 
 /// The folder that relative paths in advice refer to. The flags of `allhands run` mean the one in
@@ -33,7 +30,7 @@ pub fn spell(path: &Path) -> String {
 
 /// Hands a warning about files to the driver, so that `allhands collect` can repeat it.
 pub(crate) fn pass_on(warning: &str) {
-    let Some(path) = variables::at_start(ALLHANDS_DRIVER_WARNINGS) else { return };
+    let Some(path) = &run_context().warnings_file else { return };
     // With a single write, the warnings of several processes do not mix.
     let record = warning.replace('\0', "?") + "\0";
     let file = File::options().append(true).create(true).open(path);

@@ -9,9 +9,9 @@ use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
 
+use allhands_calls::command_line;
 use allhands_common::blob::Manifest;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
-use allhands_os::command_line;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::sync::Mutex;
 use allhands_store::program::builds::Builds;

@@ -22,6 +22,7 @@ use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::Promise;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::hash_map::{HashMap, HashSet};
+use allhands_common::hex;
 use allhands_common::id::{BatchId, BlobId};
 use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
@@ -405,7 +406,7 @@ impl Shell {
             }
             LinkEvent::Received { message: ToClient::JobOutputs(lists), .. } => {
                 for list in &lists {
-                    self.allow_outputs(list);
+                    self.allow_outputs(&hex::decode_paths(list));
                 }
             }
             LinkEvent::Received { message: ToClient::Holdup(holdup), .. } => {

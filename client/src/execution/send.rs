@@ -102,11 +102,12 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     };
     let plane = cluster.and_then(|cluster| cluster.blobs().data_plane());
     let base = call.overrides().and_then(|patch| patch.parallel_options.as_deref());
-    let mut trees = base.map(|base| base.batch_options.trees.clone()).unwrap_or_default();
+    let mut trees =
+        base.map(|base| base.batch_options.surroundings.trees.clone()).unwrap_or_default();
     plane.map_or(Ok(()), |plane| plane.prepare_batch_trees(&mut trees))?;
     let spec = || {
-        let mut spec = call.batch_spec(name, environment::executor_variables(plane.is_some()));
-        spec.options.trees.clone_from(&trees);
+        let mut spec = call.batch_spec(name, environment::of_this_program(plane.is_some()));
+        spec.options.surroundings.trees.clone_from(&trees);
         spec
     };
     let taken = caller_of(cluster).submit(submission, &spec);

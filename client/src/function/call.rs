@@ -23,7 +23,7 @@ use allhands_calls::promise::referenced::{self, ReferencedExecution};
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::execution::DependencyKind;
 use allhands_common::function::FunctionName;
-use allhands_common::options::{BatchOptions, CacheStep};
+use allhands_common::options::{BatchOptions, CacheStep, Surroundings};
 use allhands_common::policy::{BatchSpec, Policy};
 
 use crate::cluster::Cluster;
@@ -397,14 +397,14 @@ impl Call {
         self.entry.name()
     }
 
-    /// The batch specification for a call that is submitted alone. The environment variables in
-    /// `env` are listed first, so the call's own variables override them.
-    pub(crate) fn batch_spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
+    /// The batch specification for a call that is submitted alone. The call's own surroundings
+    /// override those `of_program`.
+    pub(crate) fn batch_spec(&self, name: FunctionName, of_program: Surroundings) -> BatchSpec {
         let base = self.overrides().and_then(|patch| patch.parallel_options.as_deref());
         let call_options =
             self.effective_options(base.map_or(&CallOptions::UNSET, |base| &base.call_options));
         let mut batch = base.map_or_else(BatchOptions::default, |base| base.batch_options.clone());
-        batch.env.splice(..0, env);
+        batch.inherit(&of_program.into());
         let (policy, options) = self.encode_options(call_options, batch);
         let label = self.entry.label();
         let functions = vec![function_spec(self.entry, name, label.clone())];

@@ -67,12 +67,12 @@ impl CachedCalls {
         }
     }
 
-    /// The environment variable that passes the settings digest to tasks, for the cache keys of the
-    /// calls that they submit. `None` if tasks do not need it.
-    pub(super) fn digest_env_variable(&mut self) -> Result<Option<(String, String)>> {
+    /// The settings digest for tasks, for the cache keys of the calls that they submit. `None` if
+    /// tasks do not need it.
+    pub(super) fn digest_for_tasks(&mut self) -> Result<Option<[u8; 32]>> {
         let digest =
             if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
-        Ok(digest.as_ref().map(InputsDigest::env_variable))
+        Ok(digest.map(InputsDigest::to_bytes))
     }
 
     /// Prepares a cached call for sending: adds the run's settings to its key, and schedules a

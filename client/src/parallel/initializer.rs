@@ -4,10 +4,10 @@ use std::sync::{Arc, LazyLock};
 
 use allhands_calls::arrays::handles::ReferencedArray;
 use allhands_common::function::FunctionName;
+use allhands_common::hex;
+use allhands_common::options::surroundings::{self, InitializerArguments};
 use allhands_common::segment::SegmentBuilder;
-use allhands_executor::initializer::{self, Arguments as Place};
 use allhands_executor::{is_executor, tasks};
-use allhands_os::hex;
 use allhands_session::thread::random_id;
 use bytes::Bytes;
 
@@ -118,28 +118,37 @@ impl Initializer {
         })
     }
 
-    /// Returns the environment variable that passes the initializer to executors. `cluster` is
+    /// Describes the initializer to executors. `cluster` is
     /// `None` inside a task. Appends the arrays that the initializer needs to `arrays`.
-    pub(super) fn env_variable(
+    pub(super) fn describe(
         &self,
         cluster: Option<&Cluster>,
         arrays: &mut Vec<ReferencedArray>,
-    ) -> Result<(String, String)> {
+    ) -> Result<surroundings::Initializer> {
         for array in &self.arrays {
             cluster.map_or(Ok(()), |cluster| cluster.blobs().share_with_workers(&array.mapping))?;
             arrays.push(array.clone());
         }
-        let place = match self.encoded_arguments.len() {
-            ..=INLINE_ARGUMENT_BYTES_MAX => Place::Inline(&self.encoded_arguments),
+
+        let arguments = match self.encoded_arguments.len() {
+            ..=INLINE_ARGUMENT_BYTES_MAX => {
+                InitializerArguments::Inline(Bytes::copy_from_slice(&self.encoded_arguments))
+            }
             _ => {
                 let mapping = store_bytes(&self.encoded_arguments, cluster)?;
                 let blob = mapping.to_blob_ref().map_err(Error::from_array_error)?;
                 arrays.push(ReferencedArray { mapping, byte_range: 0..blob.bytes });
-                Place::Stored(blob)
+                InitializerArguments::Stored(blob)
             }
         };
+
         let scope = format!("{}-{}", hex::encode(&self.digest), program_run_id());
-        Ok(initializer::encode_variable(&scope, self.name, place, &self.label))
+        Ok(surroundings::Initializer {
+            scope,
+            function: self.name,
+            arguments,
+            label: self.label.clone(),
+        })
     }
 }
 

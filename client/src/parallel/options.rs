@@ -9,7 +9,7 @@ use std::time::Duration;
 use allhands_calls::arrays::handles::ReferencedArray;
 use allhands_calls::inbox::CallNumber;
 use allhands_common::limit::REPLICAS_MAX;
-use allhands_common::options::BatchOptions;
+use allhands_common::options::{BatchOptions, Surroundings};
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
@@ -124,16 +124,15 @@ impl Options {
         cluster: Option<&Cluster>,
         arrays: &mut Vec<ReferencedArray>,
     ) -> crate::Result<BatchOptions> {
-        let mut options = BatchOptions::from(self.env.clone());
+        let mut surroundings = Surroundings::with_variables(self.env.clone());
         if let Some(plane) = cluster.and_then(|cluster| cluster.blobs().data_plane()) {
-            self.paths.add_to(&mut options, Check::Walk)?;
-            plane.prepare_batch_trees(&mut options.trees)?;
+            self.paths.add_to(&mut surroundings, Check::Walk)?;
+            plane.prepare_batch_trees(&mut surroundings.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
-            options.env.push(initializer.env_variable(cluster, arrays)?);
+            surroundings.initializer = Some(initializer.describe(cluster, arrays)?);
         }
-        options.supports_many_threads |= self.raises_thread_limit;
-        Ok(options)
+        Ok(BatchOptions { supports_many_threads: self.raises_thread_limit, ..surroundings.into() })
     }
 
     /// A digest of the initializer's name and arguments, for cache keys. `None` if there is no

@@ -206,8 +206,9 @@ impl Run {
         let mut batch_options = options
             .batch_options(backend.cluster(), &mut map_context.arrays)
             .map_err(unreadable)?;
-        batch_options.env.extend(cached_calls.digest_env_variable().map_err(unreadable)?);
-        batch_options.env.splice(..0, environment::executor_variables(is_remote));
+        batch_options.surroundings.inputs_digest =
+            cached_calls.digest_for_tasks().map_err(unreadable)?;
+        batch_options.inherit(&environment::of_this_program(is_remote).into());
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { call_options, batch_options, name, map_context });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());

@@ -13,6 +13,7 @@ use allhands_calls::arrays::handles;
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 use allhands_calls::outbox::CONTEXT_BYTES_MAX;
 use allhands_common::caching::CacheKey;
+use allhands_common::options::BatchOptions;
 use allhands_session::blobs::SessionBlobs;
 use allhands_session::data_plane::trees::late_files::Writers;
 use serde::Serialize;
@@ -97,12 +98,12 @@ impl UntypedRun {
     }
 
     /// Creates a part whose tasks run `entry`. The tasks are displayed as `label`, and get
-    /// `context` and the additional environment variables `env`.
+    /// `context` and the additional `options`.
     pub(crate) fn new_part(
         &self,
         entry: &'static Entry,
         label: String,
-        env: Vec<(String, String)>,
+        mut options: BatchOptions,
         context: &impl Serialize,
     ) -> Result<Part, RunError> {
         let mut bytes = vec![Codec::Bincode.byte()];
@@ -120,9 +121,10 @@ impl UntypedRun {
             MapContext { context, arrays, label: Some(label), canonical_context: Vec::new() };
         let mut defaults = PartDefaults::clone(&self.base_defaults);
         let plane = self.outcomes.run.backend.blobs().and_then(SessionBlobs::data_plane);
-        defaults.batch_options.extend(env);
-        let persisted =
-            plane.map(|plane| plane.prepare_batch_trees(&mut defaults.batch_options.trees));
+        options.inherit(&defaults.batch_options);
+        defaults.batch_options = options;
+        let persisted = plane
+            .map(|plane| plane.prepare_batch_trees(&mut defaults.batch_options.surroundings.trees));
         persisted.transpose().map_err(|error| run_error(RunFailure::Cluster(error.into())))?;
         defaults.map_context = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })

@@ -13,6 +13,7 @@
 pub mod arrays;
 pub mod caller;
 pub mod caller_span;
+pub mod command_line;
 pub mod context;
 pub mod error;
 pub mod event;

@@ -3,14 +3,14 @@
 
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::limit::{CANCEL_REASON_BYTES_MAX, SETTINGS_BYTES_MAX, VARIABLE_BYTES_MAX};
-use allhands_common::options::variables::Variables;
+use allhands_common::options::Variables;
 use allhands_common::policy::BatchSpec;
-use allhands_variables::ALLHANDS_OUTPUT_PATHS;
 
 use crate::error::{Error, ErrorKind};
 
-/// The output paths reach an executor in one variable, in hexadecimal.
-const OUTPUT_PATHS_BYTES_MAX: usize = (VARIABLE_BYTES_MAX - ALLHANDS_OUTPUT_PATHS.len()) / 2;
+/// The output paths reach an executor in one variable, in hexadecimal. This is half of
+/// [`VARIABLE_BYTES_MAX`], less the name. It counts a separator between two paths.
+pub const OUTPUT_PATHS_BYTES_MAX: usize = 65_524;
 
 /// Checks the settings of a batch.
 ///
@@ -26,7 +26,9 @@ pub fn check_spec(spec: &BatchSpec) -> Result<(), BatchEnd> {
     if bytes <= VARIABLE_BYTES_MAX {
         return Ok(());
     }
-    let outputs = spec.options.output_paths_hex.as_ref().map_or(0, |hex| hex.len() / 2);
+
+    let outputs = spec.options.surroundings.files.outputs.iter();
+    let outputs = outputs.map(|path| path.as_bytes().len() + 1).sum::<usize>().saturating_sub(1);
     if outputs > OUTPUT_PATHS_BYTES_MAX {
         return Err(BatchEnd::Refused(format!(
             "the absolute paths of its outputs take {outputs} bytes, the limit is \

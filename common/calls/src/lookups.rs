@@ -7,7 +7,8 @@ use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use allhands_os::{hex, observe};
+use allhands_common::hex;
+use allhands_os::observe;
 
 /// The maximum number of files and directories that one search visits.
 const VISITED_ENTRIES_MAX: usize = 100_000;

@@ -8,10 +8,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use allhands_common::hex;
 use allhands_common::net::random;
 use allhands_common::planted::planted;
 use allhands_common::sorted::SortedSet;
-use allhands_os::hex;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use rustix::process::geteuid;
 

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use allhands_common::net::host_port::cache_directory;
-use allhands_variables::{ALLHANDS_CACHE, ALLHANDS_DRIVER_IN_COPY, ALLHANDS_ORIGINALS_BYTES};
+use allhands_common::options::process::run_context;
+use allhands_variables::{ALLHANDS_CACHE, ALLHANDS_ORIGINALS_BYTES};
 use bytesize::ByteSize;
 
 /// How much the originals in one hidden directory may take, unless the user sets another limit.
@@ -45,7 +46,7 @@ impl Settings {
             Some(text) => parse_size(&text.to_string_lossy())?,
             None => DEFAULT_BYTES_MAX,
         };
-        let is_copy = variable(ALLHANDS_DRIVER_IN_COPY).is_some();
+        let is_copy = run_context().is_in_copy;
         if let Some(cache) = variable(ALLHANDS_CACHE) {
             return Ok(Self {
                 central: Some(cache.into()),

@@ -1,7 +1,7 @@
 //! Snapshots of the environment variables and the working directory, taken when this program makes
 //! a call.
 //!
-//! Each distinct snapshot gets an id, which the call's batch carries in an environment variable. So
+//! Each distinct snapshot gets an id, which the call's batch carries in its surroundings. So
 //! calls with different snapshots never share an executor. The embedded worker runs in this
 //! process, and finds the snapshot by its id when it starts an executor. Only the id leaves the
 //! process.
@@ -12,7 +12,6 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Arc, OnceLock};
 
-use allhands_variables::ALLHANDS_MOMENT;
 use rustix::fs::{AtFlags, CWD};
 
 use crate::sync::{Mutex, MutexGuard};
@@ -20,7 +19,7 @@ use crate::variables::environ_addresses;
 
 /// Identifies a snapshot of the environment variables and the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SnapshotId(usize);
+pub struct SnapshotId(pub usize);
 
 type Variables = BTreeMap<OsString, OsString>;
 
@@ -103,19 +102,12 @@ impl SnapshotId {
         *last_capture = seen.map(|seen| (id, seen));
         Some(id)
     }
-
-    /// Formats the id as a value for [`ALLHANDS_MOMENT`].
-    pub fn to_env_value(self) -> String {
-        self.0.to_string()
-    }
 }
 
-/// If `env` contains a known snapshot id, gives `command` that snapshot's environment and working
-/// directory, and returns `true`.
-pub fn apply_to_command(env: &[(String, String)], command: &mut Command) -> bool {
-    let named = env.iter().find(|(name, _)| name == ALLHANDS_MOMENT);
-    let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
-    let (Some(number), Some(all)) = (number, lock_snapshots()) else { return false };
+/// If the snapshot is known, gives `command` its environment and working directory, and returns
+/// `true`.
+pub fn apply_to_command(SnapshotId(number): SnapshotId, command: &mut Command) -> bool {
+    let Some(all) = lock_snapshots() else { return false };
     let Some(state) = all.snapshots_by_id.get(number) else { return false };
     command.env_clear().envs(&all.initial_variables);
     for (name, value) in &state.changes {

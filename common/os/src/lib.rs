@@ -8,9 +8,9 @@
 //! * [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`own_threads`]
 //!   distinguishes an executor's threads from those of its tasks, and [`blocked`] reports what a
 //!   thread waits for. [`stack`] makes an executor write the stack trace of a task.
-//! * [`command_line`] and [`env_snapshot`] pass a program's arguments, environment and working
-//!   directory to its executors, using [`hex`]. [`abort_message`] prints the message of a panic
-//!   that aborts.
+//! * [`executor_mark`] makes a process an executor, and [`env_snapshot`] gives it the environment
+//!   and working directory of its program. [`abort_message`] prints the message of a panic that
+//!   aborts.
 //! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
 //!   and [`file_system`] tells whether other machines may use it. [`writers`] tells whether a file
 //!   is open for writing, and a [`shield`] keeps Ctrl-C from interrupting a change of several files.
@@ -36,15 +36,14 @@ pub mod buffer;
 pub mod c_output;
 pub mod cell;
 pub mod children;
-pub mod command_line;
 pub mod disk;
 pub mod elf;
 pub mod env_snapshot;
+pub mod executor_mark;
 pub mod fd_passing;
 pub mod file_system;
 pub mod futexes;
 pub mod glibc;
-pub mod hex;
 mod interpose;
 pub mod journal;
 pub mod loaded;

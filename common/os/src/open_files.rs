@@ -7,10 +7,8 @@
 use std::error::Error;
 use std::io;
 use std::iter::successors;
-use std::process::Command;
 use std::sync::OnceLock;
 
-use allhands_variables::ALLHANDS_OPEN_FILES;
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -32,21 +30,15 @@ pub fn raise_limit(wanted: u64) -> u64 {
     more
 }
 
-/// Passes the original limit to an executor, for [`restore_limit`].
-pub fn pass_original_limit(command: &mut Command) {
-    match ORIGINAL_LIMIT.get() {
-        Some(limit) => command.env(ALLHANDS_OPEN_FILES, limit.to_string()),
-        None => command.env_remove(ALLHANDS_OPEN_FILES),
-    };
+/// The limit before [`raise_limit`], if that has changed it.
+pub fn original_limit() -> Option<u64> {
+    ORIGINAL_LIMIT.get().copied()
 }
 
-/// In an executor: restores the limit that its worker was started with.
-pub fn restore_limit() {
-    let limit = std::env::var(ALLHANDS_OPEN_FILES).ok().and_then(|limit| limit.parse().ok());
-    if let Some(limit) = limit {
-        // Lowering the limit never fails.
-        _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..current_limits().1 });
-    }
+/// In an executor: restores the `limit` that its worker was started with.
+pub fn restore_limit(limit: u64) {
+    // Lowering the limit never fails.
+    _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..current_limits().1 });
 }
 
 /// Advice to append to an error message if the cause is too many open files. Empty for other
@@ -78,21 +70,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn child_process_gets_the_original_open_file_limit() {
+    fn original_open_file_limit_is_remembered_and_restored() {
         // The limit may be at its maximum already, so lower it first.
         let (current, limit) = current_limits();
         let before = current - 1;
         setrlimit(Resource::Nofile, Rlimit { current: Some(before), ..limit }).unwrap();
         assert_eq!(raise_limit(before + 1), before + 1);
         assert_eq!(current_limits().0, before + 1);
-        let mut command = Command::new("sh");
-        pass_original_limit(&mut command);
-        let mut variables = command.get_envs();
-        let value = before.to_string();
-        assert!(
-            variables.any(|(name, variables)| name == ALLHANDS_OPEN_FILES
-                && variables == Some(value.as_ref()))
-        );
+        assert_eq!(original_limit(), Some(before));
+
+        restore_limit(before);
+        assert_eq!(current_limits().0, before);
     }
 
     #[test]

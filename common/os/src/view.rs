@@ -154,7 +154,7 @@ pub fn mount_fuse(mount_point: &Path) -> io::Result<OwnedFd> {
 ///
 /// # Errors
 /// That process has ended.
-pub fn join(process: &str) -> io::Result<()> {
+pub fn join(process: u32) -> io::Result<()> {
     let directory = std::env::current_dir();
     let kinds: &[&str] = if geteuid().is_root() { &["mnt"] } else { &["user", "mnt"] };
     for kind in kinds {

@@ -497,7 +497,7 @@ pub enum ToClient {
     /// A worker's [`FromWorker::Tree`](super::worker::FromWorker::Tree).
     Tree(WorkerId, ToProgram),
     /// Precedes [`Self::JobAttached`]: the
-    /// [outputs](crate::options::BatchOptions::output_paths_hex) of that job's batches.
+    /// [outputs](crate::hex::encode_paths) of that job's batches.
     JobOutputs(Vec<String>),
     Reader(ToReader),
     Recovery(RecoveryToClient),

@@ -28,7 +28,8 @@ pub const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 /// How many printouts they keep. A driver sends ever fewer, and needs over a month for this many.
 pub const PRINTOUTS_MAX: usize = 1 << 18;
 
-/// A longer value of `ALLHANDS_DRIVER_COMMAND` is shortened, since the replicated state holds it.
+/// A longer [command](crate::options::surroundings::Driver::command) is
+/// shortened, since the replicated state holds it.
 pub const COMMAND_BYTES_MAX: usize = 4096;
 
 /// What a driver's certificate is good for: its job, while it is that job's latest.
@@ -102,10 +103,9 @@ pub struct OutputPage {
     /// The number after that of the newest printout.
     pub end: u64,
     pub phase: Phase,
-    /// Where the job's files go, as in
-    /// [`BatchOptions::output_paths_hex`](crate::options::BatchOptions::output_paths_hex).
+    /// Where the job's files go, as [hexadecimal text](crate::hex::encode_paths).
     pub output_paths_hex: Option<String>,
-    /// The value of `ALLHANDS_DRIVER_COLLECTION`.
+    /// See [`Driver::collection`](crate::options::surroundings::Driver::collection).
     pub collection: Option<String>,
 }
 

@@ -36,6 +36,7 @@ use crate::execution::{Awaited, Dependency, EarlierTries, OutcomeReply};
 use crate::failure::Cause;
 use crate::function::FunctionName;
 use crate::id::{AttemptId, BatchId, JobId, WorkerId};
+use crate::options::BatchOptions;
 use crate::policy::{BatchSpec, Function};
 use crate::range::TaskRange;
 use crate::wire::log_filter::{FilterAnswer, FilterQuestion};
@@ -52,11 +53,8 @@ pub const EXIT_LINK_FAILED: i32 = 71;
 /// share.
 pub const VERSION: u16 = 14;
 
-/// The first version that has [`FromExecutor::FilterQuestion`].
-pub const LOG_FILTER_VERSION: u16 = 14;
-
 /// The oldest supported version of a worker: that of the last release.
-pub const OLDEST_WORKER_VERSION: u16 = 13;
+pub const OLDEST_WORKER_VERSION: u16 = 14;
 
 /// The oldest supported version of an executor. Detached jobs store their executables, so this does
 /// not follow the releases.
@@ -131,13 +129,13 @@ pub struct BatchData {
     pub recurs: Option<FunctionName>,
     /// Whether a task may run again. If so, outcomes may be buffered and sent together.
     pub idempotent: bool,
-    /// The context of `map_with`; empty when there is none.
+    /// The context that its tasks share; empty when there is none.
     pub context: Bulk,
     /// Whether other tasks may depend on these. If so, an outcome without a value includes the text
     /// of its call.
     pub keeps_outcomes: bool,
-    /// Extra environment variables of its executors. Calls made by its tasks inherit them.
-    pub env: Vec<(String, String)>,
+    /// Calls made by its tasks inherit these.
+    pub options: BatchOptions,
     /// Whether the history records the text of its calls and errors.
     pub is_recorded: bool,
 }
@@ -232,7 +230,7 @@ pub enum FromExecutor {
     /// other task should start here until it ends. `is_needed` is set if such threads have made
     /// calls.
     Reserve { task: StartedTaskRef, is_needed: bool },
-    /// Sent only to a worker that has [`LOG_FILTER_VERSION`].
+    /// A task asks what its program would log.
     FilterQuestion(FilterQuestion),
 }
 
@@ -246,7 +244,7 @@ pub struct SubmittedBatch {
     pub call_number: u32,
     /// The batch's functions, policy and environment.
     pub spec: BatchSpec,
-    /// The context of `map_with`; empty if there is none.
+    /// The context that its tasks share; empty if there is none.
     pub context: Bulk,
     pub tasks: u32,
     /// The argument segment.
@@ -297,7 +295,7 @@ pub enum BlobRequest {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
     Borrow { content: Content, start: u64, end: u64 },
     /// Hands over an array or a large result in a sealed memory file, or in a file of the
-    /// [store](allhands_variables::ALLHANDS_EXECUTOR_STORE). Its descriptor follows that of the
+    /// [store](crate::options::Placement::store). Its descriptor follows that of the
     /// reply socket.
     Deposit {
         /// The task that returned it.

@@ -1,5 +1,5 @@
 //! What an executor asks its worker about the program's folder, on a
-//! [socket](allhands_variables::ALLHANDS_FOLDER_SOCKET) that only newer workers offer.
+//! [socket](crate::options::Placement::folder_socket) of its own.
 //!
 //! Each message is its length as a u32 LE, and its encoding. Paths are the program's absolute ones.
 
@@ -21,8 +21,7 @@ pub enum Request {
     /// `kept_directories`.
     Revert { paths: Vec<Vec<u8>>, kept_directories: Vec<Vec<u8>> },
     /// Makes this and each later reply a [`FullReply`]. The reply to `Show` then lists the changed
-    /// paths of a mounted workspace too. This request and the later ones need
-    /// `ALLHANDS_FOLDER_ATTRIBUTES`.
+    /// paths of a mounted workspace too.
     WantAttributes,
     /// Asks for the worker's copy of a file, also in a mounted workspace. It stays until the next
     /// `Revert`.

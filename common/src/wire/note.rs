@@ -141,6 +141,12 @@ impl Level {
         limit / 4 * quarters
     }
 
+    /// Reverses [`Self::name`].
+    pub fn from_name(name: &str) -> Option<Self> {
+        let all = [Self::Error, Self::Warn, Self::Info, Self::Debug, Self::Trace];
+        all.into_iter().find(|level| level.name() == name)
+    }
+
     /// The name in lower case.
     pub const fn name(self) -> &'static str {
         match self {

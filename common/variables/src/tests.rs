@@ -110,9 +110,17 @@ fn is_comment(line: &str) -> bool {
     ["//", "# ", "#: "].iter().any(|start| line.trim_start().starts_with(start))
 }
 
-/// The path and text of each of the product's files, without tests and without this crate.
+/// The path and text of each of the product's files, without tests, this crate, and the
+/// files that have the variables of earlier releases.
 fn sources() -> Vec<(PathBuf, String)> {
-    let skipped = ["tests", "tests.rs", "__pycache__", "common/variables"];
+    let skipped = [
+        "tests",
+        "tests.rs",
+        "__pycache__",
+        "common/variables",
+        "common/src/options/released.rs",
+        "_shipping/launch.sh",
+    ];
     let mut unread: Vec<_> = SOURCES.iter().map(|path| root().join(path)).collect();
     let mut sources = Vec::new();
     while let Some(path) = unread.pop() {

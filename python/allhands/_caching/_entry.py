@@ -142,10 +142,12 @@ def _options() -> _native.Options:
     """Return the scheduling options for requests to the cache.
 
     A large result is written to the cache by a helper task. These options give that task the same
-    environment variables as the program's other tasks, so it can reuse their executor processes.
+    surroundings as the program's other tasks, so it can reuse their executor processes.
     """
     now = None if _session.in_task() else _session.session().call_environment()
-    return _native.Options((now.startup_env | now.env if now else {}) | _nesting.EXCLUSIVE_ENV)
+    if now is None:
+        return _native.Options(_nesting.EXCLUSIVE)
+    return _native.Options(now.at_start | now.surroundings | _nesting.EXCLUSIVE)
 
 
 def _wait(step: _native.Execution, timeout: float | None) -> tuple[bool, Parcel] | None:

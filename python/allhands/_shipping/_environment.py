@@ -10,19 +10,11 @@ import zipimport
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from allhands import _native
-from allhands._native import modified_at
+from allhands._native import STARTUP, Surroundings, modified_at
 from allhands._shipping._sources import SECRET_MODULE_PATTERN, is_installed, may_import
-
-#: The environment variable that tells workers which snapshot of the Python installation to use.
-PYTHON_TREE_VARIABLE = "ALLHANDS_PYTHON_TREE"
-
-#: The environment variable that carries a conda environment's prefix and its activation variables.
-ACTIVATION_VARIABLE = "ALLHANDS_PYTHON_ACTIVATION"
-
-#: Describes the environment's copy to a program that `allhands run` has started in it.
-_COPY_VARIABLE = "ALLHANDS_DRIVER_ENVIRONMENT"
 
 #: The maximum fraction of time spent polling the data files of editable packages for changes.
 POLLING_TIME_FRACTION = 0.05
@@ -45,7 +37,7 @@ class Environment:
         self._data: dict[str, dict[str, int]] = {}
         self._next_poll = 0.0
         self._seen: tuple[object, ...] = ()
-        self._variables: dict[str, str] = {}
+        self._surroundings = Surroundings()
 
     def is_stale(self, reloads: object) -> bool:
         """Whether the environment may have changed. Cheap enough to run for every call."""
@@ -59,7 +51,7 @@ class Environment:
         is_installing = [*map(modified_at, self._mtimes)] != [*self._mtimes.values()]
         return is_installing or self._seen[1:] != (reloads, self._data)
 
-    def variables(self, reloads: object) -> dict[str, str]:
+    def surroundings(self, reloads: object) -> Surroundings:
         self._mtimes = {directory: modified_at(directory) for directory in _package_directories()}
         packages = {directory: _list_directory(directory) for directory in self._mtimes}
         # Include the mtime of each package's metadata, to detect a reinstall of the same version.
@@ -74,40 +66,48 @@ class Environment:
             self._data = {package: _data_file_mtimes(package) for package in self._editable}
             self._seen = installed, reloads, self._data
             if os.path.isfile(sys.executable):
-                stored = _copy()[1] or _register(_roots(list(packages), self._editable))
-                self._variables = _describing_variables(list(packages)) | stored
-        return self._variables
+                copy = _copy()
+                named = copy.named if copy else _register(_roots(list(packages), self._editable))
+                self._surroundings = _describe_imports(list(packages)) | named
+        return self._surroundings
 
 
-def describe() -> tuple[list[list[str]], dict[str, str]]:
-    """Return the environment's files and its variables, for `allhands run` to send."""
+def describe() -> tuple[list[list[str]], Surroundings]:
+    """Return the environment's files and what describes it, for `allhands run` to send."""
     packages = _package_directories()
     editable = {one for path in packages for one in _editable(path, _list_directory(path))}
-    return _roots(packages, sorted(editable)), _describing_variables(packages)
+    return _roots(packages, sorted(editable)), _describe_imports(packages)
 
 
-def pass_on(root: str) -> None:
+class _Copy(NamedTuple):
+    """A worker's copy of the environment, in which `allhands run` has started this program."""
+
+    root: str
+    named: Surroundings
+
+
+def describe_copy(root: str) -> str:
     """Let a program that starts in this copy name it in its calls, instead of sending it anew."""
-    trees = PYTHON_TREE_VARIABLE, "ALLHANDS_GLIBC_TREE"
-    names = *trees, *(f"{tree}_LISTING" for tree in trees), ACTIVATION_VARIABLE
-    variables = {name: os.environ[name] for name in names if name in os.environ}
-    os.environ[_COPY_VARIABLE] = json.dumps([sys.prefix, root, variables])
+    return json.dumps([sys.prefix, root, STARTUP.environment.encode()])
 
 
-def _copy() -> tuple[str, dict[str, str]]:
-    """If this program runs in a worker's copy: its root, and the variables that name it."""
-    prefix, root, variables = json.loads(os.environ.get(_COPY_VARIABLE, "[0, 0, 0]"))
-    return (root, variables) if prefix == sys.prefix else ("", {})
+def _copy() -> _Copy | None:
+    if STARTUP.run_environment is None:
+        return None
+
+    # The program may have started another Python.
+    prefix, root, named = json.loads(STARTUP.run_environment)
+    return _Copy(root, Surroundings.decode(named)) if prefix == sys.prefix else None
 
 
 def original_path(path: str) -> str:
     """Return the path that a file of the environment has on the user's machine."""
-    return path.removeprefix(_copy()[0])
+    return path.removeprefix(copy.root) if (copy := _copy()) else path
 
 
-def _describing_variables(packages: list[str]) -> dict[str, str]:
-    activation = {ACTIVATION_VARIABLE: _conda_activation()} if is_conda() else {}
-    return {"ALLHANDS_PYTHON_TREE_PATH": _search_path(packages)} | activation
+def _describe_imports(packages: list[str]) -> Surroundings:
+    activation = _conda_activation() if is_conda() else None
+    return Surroundings(import_path=_import_path(packages), activation=activation)
 
 
 def _data_file_mtimes(package: str) -> dict[str, int]:
@@ -152,17 +152,13 @@ def _is_archive(path: str) -> bool:
     return False
 
 
-def _search_path(packages: list[str]) -> str:
-    """Encode the `sys.path` entries that are copied to workers, for an environment variable.
-
-    The result is hexadecimal, because the variable must be UTF-8 and paths need not be.
-    """
-    entries = [
+def _import_path(packages: list[str]) -> list[str]:
+    """The `sys.path` entries that are copied to workers."""
+    return [
         original_path(one)
         for one in _sys_path_entries()
         if _archive_or_directory(one) in packages or is_installed(f"{one}/")
     ]
-    return os.fsencode("\0".join(entries)).hex()
 
 
 def _is_pip_target(directory: str) -> bool:
@@ -200,10 +196,10 @@ def _roots(packages: list[str], editable: list[str]) -> list[list[str]]:
     return [list(filter(os.path.exists, dict.fromkeys(some))) for some in roots]
 
 
-def _register(roots: list[list[str]]) -> dict[str, str]:
+def _register(roots: list[list[str]]) -> Surroundings:
     search = os.environ.get("LD_LIBRARY_PATH", "").split(":")
     stamp = _native.name_environment(roots[0], roots[1], roots[2], roots[3], search)
-    return {PYTHON_TREE_VARIABLE: stamp}
+    return Surroundings(environment_stamp=stamp)
 
 
 def _conda_activation() -> str:

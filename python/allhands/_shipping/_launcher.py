@@ -10,20 +10,19 @@ from contextlib import suppress
 from pathlib import Path
 
 from allhands._errors import ClusterError
-from allhands._native import VERSION
+from allhands._native import VERSION, Surroundings
 from allhands._shipping import _environment
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
-#: How long a worker may take to install a script's dependencies.
-INSTALL_SECONDS_MAX = 900
+#: Gives a worker the time to install a script's dependencies.
+TIME_TO_INSTALL = Surroundings({"ALLHANDS_START_SECONDS": "900"})
 
 # The startup code of an executor. It must run on any Python 3, so that it can report a version
 # mismatch: pickled functions contain bytecode, which would crash another version.
 _STARTUP_CODE = """\
 import os, sys
-sys.path[:] = {path}
-unsent = os.environ.get("ALLHANDS_PYTHON_TREE_ERROR")
+{prologue}
 def refuse(wanted, found):
     sys.stderr.write(unsent or "the program has %s, and %s on this worker has %s: install the same "
         "on both, or declare the script's dependencies (PEP 723)" % (wanted, sys.executable, found))
@@ -37,17 +36,16 @@ except ImportError as error:
 if allhands.__version__ != "{version}":
     refuse("allhands {version}", "allhands " + allhands.__version__)
 import allhands.{module}
-allhands.{module}.{function}()
+allhands.{module}.{function}(loader)
 """
 
-# An expression for an executor's `sys.path`: the program's package directories in their order, then
-# the interpreter's defaults, then the worker's packages. The root variable is unset if the worker
-# has neither the program's environment nor a copy of it.
-_SYS_PATH_CODE = """list(dict.fromkeys(filter(None, [
-    *[root + os.fsdecode(one)
-        for root in [os.environ.get("ALLHANDS_PYTHON_TREE_ROOT")] if root is not None
-        for one in bytes.fromhex(os.environ["ALLHANDS_PYTHON_TREE_PATH"]).split(b"\\0")],
-    *sys.path, *os.environ.pop("ALLHANDS_PYTHON_OWN", "").split(":")])))"""
+# Takes the arguments that `launch.sh` gives. An executor's `sys.path` has the program's package
+# directories in their order, then the interpreter's defaults, then the worker's packages.
+_WORKER_PROLOGUE = """\
+_, unsent, root, of_program, of_worker, *loader = sys.argv
+del sys.argv[1:]
+of_program = [root + os.fsdecode(one) for one in bytes.fromhex(of_program).split(b"\\0") if one]
+sys.path[:] = dict.fromkeys(filter(None, [*of_program, *sys.path, *of_worker.split(":")]))"""
 
 # Code that prints the package directories of a worker's own Python, if that has the program's
 # version and allhands is installed in it.
@@ -76,12 +74,13 @@ def script_path() -> str:
 def arguments() -> list[str]:
     """Return the interpreter arguments that start a process for tasks when there is no cluster."""
     path = ascii([str(directory) for directory in sys.path])
-    return ["-c", _startup_code(path, "_runner", "main")]
+    prologue = f"sys.path[:] = {path}\nunsent, loader = '', []"
+    return ["-c", _startup_code(prologue, "_runner", "main")]
 
 
-def _startup_code(path: str, module: str, function: str) -> str:
+def _startup_code(prologue: str, module: str, function: str) -> str:
     return _STARTUP_CODE.format(
-        path=path, python=PYTHON, version=VERSION, module=module, function=function
+        prologue=prologue, python=PYTHON, version=VERSION, module=module, function=function
     )
 
 
@@ -103,7 +102,7 @@ def script(
         "metadata": metadata,
         "constraints": constraints,
         "digest": hashlib.sha256(f"{PYTHON}{metadata}{constraints}".encode()).hexdigest()[:32],
-        "code": _startup_code(_SYS_PATH_CODE, module, function),
+        "code": _startup_code(_WORKER_PROLOGUE, module, function),
         "own_packages": _PRINT_PACKAGES_CODE.format(python=PYTHON),
         "user_base": _environment.original_path(site.USER_BASE or "/nowhere"),
         "conda": _environment.original_path(sys.base_prefix) if _environment.is_conda() else "",

@@ -27,9 +27,8 @@ from allhands._shipping._sources import is_installed
 #: The user sets this to 0, and each process imports its packages itself.
 SWITCH_VARIABLE = "ALLHANDS_PRELOAD"
 
-#: Has the encoded `Preload`. Calls that differ only in it share their processes.
-VARIABLE = "ALLHANDS_TEMPLATE_IMPORTS"
-VARIABLE_BYTES_MAX = 16 << 10
+#: The encoded `Preload` goes with each batch. If it is larger, the template imports nothing.
+ENCODED_BYTES_MAX = 16 << 10
 
 #: How many objects of a call are searched for packages, and how many items of each container.
 OBJECTS_MAX = 500
@@ -45,7 +44,7 @@ _ACTING_OPERATIONS = ("CALL", "IMPORT", "STORE_ATTR", "STORE_SUBSCR", "DELETE", 
 _pool_numbers = itertools.count()
 
 
-class Surroundings(NamedTuple):
+class ImportContext(NamedTuple):
     """What a package may read at its import, and the program may have changed."""
 
     directory: str
@@ -59,23 +58,23 @@ class Preload(NamedTuple):
     packages: list[str]
     #: The top-level names of the user's modules, which no package may import in the template.
     own_modules: list[str]
-    surroundings: Surroundings
+    context: ImportContext
     #: Without a cluster, processes inherit the program's limits. Other ones need another template.
     limits: str
 
     @classmethod
     def decode(cls, text: str) -> "Preload":
-        packages, own_modules, surroundings, limits = json.loads(text)
-        return cls(packages, own_modules, Surroundings(*surroundings), limits)
+        packages, own_modules, context, limits = json.loads(text)
+        return cls(packages, own_modules, ImportContext(*context), limits)
 
 
-def variable(packages: list[str], surroundings: Surroundings) -> str:
+def encode(packages: list[str], context: ImportContext) -> str:
     if not packages:
         return ""
     own = sorted({name.partition(".")[0] for name in _imported().own})
-    limits = "" if surroundings.path is None else _limits()
-    text = json.dumps(Preload(packages, own, surroundings, limits))
-    return text if len(text) <= VARIABLE_BYTES_MAX else ""
+    limits = "" if context.path is None else _limits()
+    text = json.dumps(Preload(packages, own, context, limits))
+    return text if len(text) <= ENCODED_BYTES_MAX else ""
 
 
 def _limits() -> str:

@@ -20,14 +20,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from allhands._native import STARTUP
 from allhands import _native
-from allhands._shipping._environment import ACTIVATION_VARIABLE, is_conda
+from allhands._shipping._environment import is_conda
 
 #: The path prefix of the relocated Python environment, or "" if it has its original paths.
-PYTHON_ROOT = os.environ.get("ALLHANDS_PYTHON_TREE_ROOT", "")
+PYTHON_ROOT = STARTUP.environment_root
 
 #: Whether this process runs in a copy of the program's Python environment, relocated or not.
-IS_COPY = bool(PYTHON_ROOT or os.environ.get("ALLHANDS_PYTHON_TREE_COPY"))
+IS_COPY = bool(STARTUP.environment_copy)
 
 #: The path prefix of the program's relocated files, or "". `enter` sets this variable and the next
 #: two.
@@ -45,31 +46,34 @@ _STANDARD_PATH = "/usr/local/bin:/usr/bin:/bin"
 
 def is_on_cluster() -> bool:
     """Whether a worker of a real cluster has started this process."""
-    return "ALLHANDS_STACK" in os.environ
+    return STARTUP.is_on_cluster
 
 
-def activate() -> None:
-    """Activate the virtualenv or conda environment, for the subprocesses that tasks start."""
+def activate(loader: list[str]) -> None:
+    """Activate the virtualenv or conda environment, for the subprocesses that tasks start.
+
+    `loader` has the words before the interpreter, if the environment needs its own glibc.
+    """
     if not is_on_cluster():
         return
     if sys.prefix != sys.base_prefix:
         os.environ.setdefault("VIRTUAL_ENV", sys.prefix)
     if is_conda():
         os.environ.setdefault("CONDA_PREFIX", sys.base_prefix)
-    # The root variable is unset if the worker uses its own Python instead of the program's.
-    if ACTIVATION_VARIABLE in os.environ and "ALLHANDS_PYTHON_TREE_ROOT" in os.environ:
-        prefix, variables = json.loads(os.environ[ACTIVATION_VARIABLE])
+    if STARTUP.activation and STARTUP.has_program_environment:
+        prefix, variables = json.loads(STARTUP.activation)
         for name, value in variables.items():
             os.environ.setdefault(name, value.replace(prefix, PYTHON_ROOT + prefix))
+
     # The program may have given its tasks a `PATH` of its own.
-    if (path := os.environ.get("PATH", "")) == os.environ.get(
-        "ALLHANDS_WORKER_PATH", _STANDARD_PATH
-    ):
+    of_worker = _STANDARD_PATH if STARTUP.worker_path is None else STARTUP.worker_path
+    if (path := os.environ.get("PATH", "")) == of_worker:
         own = [os.path.dirname(sys.executable), *[f"{sys.base_prefix}/bin"] * is_conda()]
         own = [one for one in dict.fromkeys(own) if one not in _STANDARD_PATH.split(":")]
         os.environ["PATH"] = ":".join([*own, path])
+
     if IS_COPY:
-        _hide_libraries()
+        _hide_libraries(loader)
         _refuse_rebuilding_packages()
 
 
@@ -77,20 +81,20 @@ def enter() -> None:
     """Enter this process's workspace. Each child of the fork server has a workspace of its own."""
     global files_root, directory, relocation_reason
     _native.enter_view()
-    files_root = os.environ.get("ALLHANDS_FILES_TREE_ROOT", "")
-    directory = os.environ.get("ALLHANDS_WORKSPACE", "")
-    relocation_reason = os.environ.get("ALLHANDS_RELOCATES", "it runs an earlier release")
-    if directory and sys.pycache_prefix and "ALLHANDS_OUTPUT_PATHS" in os.environ:
+    files_root = STARTUP.files_root
+    directory = STARTUP.workspace
+    relocation_reason = STARTUP.relocation_reason or ""
+    if directory and sys.pycache_prefix and STARTUP.has_outputs:
         _separate_bytecode(sys.pycache_prefix)
 
 
 def has_own_paths() -> bool:
     """Whether the program's directory has another path in each process of this worker."""
-    return bool(os.environ.get("ALLHANDS_FILES_TREE_ROOT"))
+    return bool(STARTUP.files_root)
 
 
 def has_own_home() -> bool:
-    return "ALLHANDS_RELOCATES" in os.environ and "ALLHANDS_HOME_PATHS" in os.environ
+    return STARTUP.relocation_reason is not None and STARTUP.has_files_in_home
 
 
 def close_forgotten_databases() -> None:
@@ -98,7 +102,7 @@ def close_forgotten_databases() -> None:
 
     `with sqlite3.connect(...)` closes nothing, and a connection refers to itself.
     """
-    if not directory or "ALLHANDS_OUTPUT_PATHS" not in os.environ:
+    if not directory or not STARTUP.has_outputs:
         return
     for name in os.listdir("/proc/self/fd"):
         with suppress(OSError):
@@ -202,7 +206,7 @@ def make_copies_writable() -> None:
 
     The sent files are read-only because tasks share them, and `shutil` copies permissions.
     """
-    if not (IS_COPY or has_own_paths() or os.environ.get("ALLHANDS_WORKSPACE")):
+    if not (IS_COPY or has_own_paths() or STARTUP.workspace):
         return
 
     def wrap(copy_mode: Callable[..., None]) -> Callable[..., None]:
@@ -218,30 +222,31 @@ def make_copies_writable() -> None:
     shutil.copystat = wrap(shutil.copystat)
 
 
+@functools.cache
 def warn_of_own_python() -> None:
     """Warn once if tasks use the worker's own Python, whose packages may differ."""
-    if cause := os.environ.pop("ALLHANDS_PYTHON_TREE_ERROR", None):
+    if cause := STARTUP.environment_error:
         text = (
             f"tasks use the worker's own {sys.executable} and packages, not the program's: {cause}"
         )
         warnings.warn(text, RuntimeWarning, stacklevel=1)
 
 
-def _hide_libraries() -> None:
+def _hide_libraries(loader: list[str]) -> None:
     """Make commands that a task starts use the worker's system libraries, not the program's.
 
     This removes those from `LD_LIBRARY_PATH`, which the loader has read at the start. Where the
     worker relocates or has too old a glibc, `sys.executable` becomes a script that adds them back.
     """
-    ours = os.environ.get("ALLHANDS_PYTHON_TREE_LIBRARIES")
+    ours = STARTUP.environment_library_path
     both = os.environ.get("LD_LIBRARY_PATH", "")
-    if loader := os.environ.get("ALLHANDS_LOADER"):
-        _wrap_interpreter(loader, "--library-path", os.environ["ALLHANDS_LOADER_PATH"])
+    if loader:
+        _wrap_interpreter(*loader)
     if not ours or not both.startswith(ours):
         return
     if loader or not PYTHON_ROOT or _wrap_interpreter("/usr/bin/env", f"LD_LIBRARY_PATH={both}"):
         del os.environ["LD_LIBRARY_PATH"]
-        kept = os.environ.get("ALLHANDS_COMMAND_LIBRARIES", "") + both.removeprefix(ours)
+        kept = (STARTUP.command_library_path or "") + both.removeprefix(ours)
         if kept := kept.lstrip(":"):
             os.environ["LD_LIBRARY_PATH"] = kept
 

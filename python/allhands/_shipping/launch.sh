@@ -1,6 +1,7 @@
 # A worker runs this script to start an executor for a Python program. It execs the interpreter in
 # the worker's copy of the program's environment. Without a copy, it finds or installs one.
-# `_launcher.py` prepends the variables that the script uses.
+# `_launcher.py` prepends the variables that the script uses. A shell cannot decode named fields, so
+# this reads the variables of `common/src/options/released.rs`.
 set -eu
 
 # With exit code 78, the worker reports only this message as the task's error.
@@ -9,22 +10,23 @@ refuse() {
     exit 78
 }
 
-# If the worker was installed from the wheel, Python and perhaps uv are in its directory. Workers of
-# earlier releases do not set ALLHANDS_WORKER_COMMAND.
-beside_worker=$(dirname "${ALLHANDS_WORKER_COMMAND:-$(readlink "/proc/$PPID/exe" || echo /usr/bin/allhands)}")
+# If the worker was installed from the wheel, Python and perhaps uv are in its directory.
+beside_worker=$(dirname "${ALLHANDS_WORKER_COMMAND:-/usr/bin/allhands}")
 find_program() { PATH=$(dirname "$interpreter"):$beside_worker:$PATH command -v "$1"; }
 
 # The worker's copy of the environment is either at the original paths or under the prefix `root`.
 root=${ALLHANDS_PYTHON_TREE_ROOT:-}
-tree=${ALLHANDS_PYTHON_TREE_COPY:-$root}
+tree=${ALLHANDS_PYTHON_TREE_COPY:-}
 of_program=$interpreter
+worker_packages=
 [ "$tree" = "$root" ] || interpreter=$beside_worker/python$version
 [ -x "$interpreter" ] || interpreter=$(find_program "python$version" || find_program python3) || interpreter=
 
 if [ -n "$tree" ]; then
     # Tasks may import packages that were installed only on the workers.
     own=$([ -z "$interpreter" ] || "$interpreter" -c "$own_packages" 2>/dev/null) || true
-    export ALLHANDS_PYTHON_OWN="${ALLHANDS_COVERED_PACKAGES:-}:$own" PYTHONUSERBASE="$root$user_base"
+    worker_packages=${ALLHANDS_COVERED_PACKAGES:-}:$own
+    export PYTHONUSERBASE="$root$user_base"
     # All copies of environments share one bytecode cache, which is keyed by the original paths.
     export PYTHONPYCACHEPREFIX="${tree%/*}/bytecode${tree#"$root"}"
     [ -z "$ALLHANDS_PYTHON_TREE_LIBRARIES" ] || export LD_LIBRARY_PATH="$ALLHANDS_PYTHON_TREE_LIBRARIES${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
@@ -58,12 +60,15 @@ elif [ "$interpreter" = "$of_program" ] && [ -n "${ALLHANDS_LIBRARY_PATH:-}" ]; 
 fi
 
 [ -n "$interpreter" ] || refuse "this worker has no Python: install Python $version and allhands on it"
-set -- "$interpreter" -c "$code"
+# The root is unset if the worker has neither the program's environment nor a copy of it.
+program_packages=${ALLHANDS_PYTHON_TREE_ROOT+${ALLHANDS_PYTHON_TREE_PATH:-}}
+set -- "$interpreter" -c "$code" "${ALLHANDS_PYTHON_TREE_ERROR:-}" "$root" "$program_packages" "$worker_packages"
 if [ -n "$tree" ] && [ -n "${ALLHANDS_GLIBC_TREE_LIBRARIES:-}" ]; then
     # The environment needs a newer glibc, which works only with its own loader.
-    for ALLHANDS_LOADER in "$ALLHANDS_GLIBC_TREE_LIBRARIES"/ld-linux*; do break; done
-    export ALLHANDS_LOADER ALLHANDS_LOADER_PATH="$ALLHANDS_GLIBC_TREE_LIBRARIES${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
-    set -- "$ALLHANDS_LOADER" --library-path "$ALLHANDS_LOADER_PATH" "$@"
+    for loader in "$ALLHANDS_GLIBC_TREE_LIBRARIES"/ld-linux*; do break; done
+    loader_path=$ALLHANDS_GLIBC_TREE_LIBRARIES${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
+    # Python is told the same words, to start itself again.
+    set -- "$loader" --library-path "$loader_path" "$@" "$loader" --library-path "$loader_path"
 fi
 # `exec` keeps the process id, by which the worker recognizes its executor.
 exec "$@"

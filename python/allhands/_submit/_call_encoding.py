@@ -285,7 +285,7 @@ class CallEncoder:
         setup = self._caller.current_setup()
         parcels = prepared.parcels + setup.parcels
         held = prepared.pickled.held
-        native = self._run.part(label, list(setup.env.items()), parcels, function, held)
+        native = self._run.part(label, setup.surroundings, parcels, function, held)
         digest = None if _is_constant(function, definitions) else prepared.pickled.digest
         identity = None
         hashes = dict[int, Any]()

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 from allhands import _native
 from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
 from allhands._formatting import arguments_text
+from allhands._native import Surroundings
 from allhands._serialize import _libraries, _run_report, _sharing
 from allhands._serialize._arguments import DEFINITIONS_MAX, ArgumentPickler, MissingDefinition
 from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
@@ -21,7 +22,7 @@ from allhands._serialize._pickling import Parcel, pack, pickling_error, unpack
 from allhands._serialize._prepared import Prepared, Preparer
 from allhands._shipping import _library_globals, _preload, _process_settings, _settings, _stores
 from allhands._submit import _session, _slots, _warnings
-from allhands._submit._context import RELOAD_COUNT_VARIABLE, REPEATED_BYTES_MAX, CallEnvironment
+from allhands._submit._context import REPEATED_BYTES_MAX, CallEnvironment
 from allhands._worker import _exceptions, _nesting
 from allhands._wrapper import Applied, as_scheduled
 
@@ -74,6 +75,7 @@ def validate_call(call: Any) -> Call:
 class Caller:
     """Pickles and submits calls that have the same settings.
 
+    `surroundings`: what the tasks are told besides `env`, and besides what the session tells them.
     `may_share`: while one call waits, another may run in the same process.
     `has_own_processes`: keep using the same executor processes. By default, new ones are started
     when the program changes a start-up environment variable such as `OMP_NUM_THREADS`.
@@ -97,6 +99,7 @@ class Caller:
         initializer: Callable[..., object] | None = None,
         initargs: Sequence[object] = (),
         env: Mapping[str, str] | None = None,
+        surroundings: Surroundings | None = None,
         may_share: bool = False,
         has_own_processes: bool = False,
         is_like_fork: bool = False,
@@ -127,7 +130,11 @@ class Caller:
         self._inherited = _session.thread.inherited
         self.session = None if self._inherited else _session.session()
         self.check_files(is_single_call=is_single_call)
-        self._env = (_nesting.SHARED_ENV if may_share else _nesting.EXCLUSIVE_ENV) | dict(env or {})
+        self._surroundings = _nesting.SHARED if may_share else _nesting.EXCLUSIVE
+        if env:
+            self._surroundings |= Surroundings(dict(env))
+        if surroundings:
+            self._surroundings |= surroundings
         self.group: str | None = options.get("group")
         self.deadline: float | None = options.get("deadline")
         self.queue_timeout: float | None = options.get("queue_timeout")
@@ -140,11 +147,9 @@ class Caller:
             name: options[name] for name in INHERITED_OPTIONS if name in options
         }
         self._initializer = self._inherited[1:] if self._inherited else []
-        self._call_environment = (
-            CallEnvironment(self._inherited[0], {}, {}) if self._inherited else None
-        )
+        self._call_environment = CallEnvironment(self._inherited[0]) if self._inherited else None
         self._setup: Setup | None = None
-        self._startup_env: dict[str, str] | None = None
+        self._at_start: Surroundings | None = None
         self._has_own_processes = has_own_processes
         # Deeply nested calls share a process with their waiting callers, so globals must not be
         # reset.
@@ -163,14 +168,14 @@ class Caller:
         #: The program's pickled changes to its modules. `_reload_count` is the reload count when
         #: they were taken.
         self._settings: list[Parcel] = []
-        self._reload_count = ""
+        self._reload_count: int | None = None
         #: The pickled globals of installed modules that calls bring, and those that they may need.
         self._libraries: dict[str, Parcel] = {}
         self._early_libraries: dict[str, Parcel] = {}
         self._process_settings: _process_settings.Taken | None = None
         self.is_like_fork = is_like_fork
         self._has_modules = False
-        #: The modules for the template, once the first call is known, and their variable.
+        #: The modules for the template, once the first call is known, and their encoding.
         self._packages: list[str] | None = None
         self._preload: str | None = None
         self._initializer_call = () if initializer is None else (initializer, tuple(initargs))
@@ -200,7 +205,7 @@ class Caller:
         for array in parcel[1]:
             digest.update(array.map(False))
         # Calls with another initializer get other processes.
-        self._env["ALLHANDS_PYTHON_INITIALIZER"] = digest.hexdigest()
+        self._surroundings |= Surroundings(initializer_digest=digest.hexdigest())
         self._initializer = [parcel]
         self._setup = None
 
@@ -213,7 +218,7 @@ class Caller:
             self._packages = []
             if initializer:
                 # The caller's packages would be imported before this initializer has run.
-                self._env[_preload.VARIABLE] = ""
+                self._surroundings |= Surroundings(template_imports="")
         else:
             self._packages = _preload.choose(call, initializer, self._has_own_processes)
         self._setup = self._preload = None
@@ -261,27 +266,33 @@ class Caller:
         now = self.session.call_environment() if self.session else self._call_environment
         assert now is not None
         if self._setup is None or now is not self._call_environment:
-            if self._startup_env is None or not self._has_own_processes:
-                self._startup_env = now.startup_env
-            env = self._startup_env | now.env | self._env
-            if self._packages and now.surroundings:
-                if self._preload is None or not self._has_own_processes:
-                    self._preload = _preload.variable(self._packages, now.surroundings)
-                env[_preload.VARIABLE] = self._preload
-            options = self._options(env)
-            if self._has_modules and self._reload_count != now.env[RELOAD_COUNT_VARIABLE]:
+            surroundings = self._current_surroundings(now)
+            options = self._options(surroundings)
+            if self._has_modules and self._reload_count != now.surroundings.reload_count:
                 self.take_process_settings()
                 modules = _settings.snapshot_modules(self.is_like_fork)
                 has_stores = self.is_like_fork or self._is_unported
                 stores = _stores.find(is_spawned=not self.is_like_fork) if has_stores else []
                 settings = modules, self._process_settings, stores
                 self._settings = [pack(settings, Arrays(), SETTINGS_BYTES_MAX)]
-                self._reload_count = now.env[RELOAD_COUNT_VARIABLE]
+                self._reload_count = now.surroundings.reload_count
             initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
             parcels = [now.parcel, *initializer, *self._settings, *self._libraries.values()]
             self._call_environment = now
-            self._setup = Setup(options, env, parcels)
+            self._setup = Setup(options, surroundings, parcels)
         return self._setup
+
+    def _current_surroundings(self, now: CallEnvironment) -> Surroundings:
+        # A pool keeps its processes, so it goes on with what they have read at their start.
+        if self._at_start is None or not self._has_own_processes:
+            self._at_start = now.at_start
+        surroundings = self._at_start | now.surroundings | self._surroundings
+
+        if self._packages and now.import_context:
+            if self._preload is None or not self._has_own_processes:
+                self._preload = _preload.encode(self._packages, now.import_context)
+            surroundings |= Surroundings(template_imports=self._preload)
+        return surroundings
 
     def prepare(
         self,
@@ -361,15 +372,15 @@ class Caller:
     def run_options(self) -> _native.Options:
         """Return the scheduling options, such as retries, for a whole `Parallel` or `map`."""
         self.current_setup()
-        return self._options({})
+        return self._options(Surroundings())
 
-    def _options(self, env: dict[str, str]) -> _native.Options:
+    def _options(self, surroundings: Surroundings) -> _native.Options:
         given = self._given_options
         cores = self.session and self.session.cores
         if self._cap and cores and given.get("n_jobs", -1) == -1 and _native.slots() > cores:
             # Slots beyond the number of cores were added for another `Parallel` or `Executor`.
             given = given | {"n_jobs": cores, "cap": self._cap}
-        return _native.Options(env, **given)
+        return _native.Options(surroundings, **given)
 
     def text(self, call: Call) -> str:
         """Format the arguments of a single call for the job history."""
@@ -401,7 +412,7 @@ class Caller:
         is_link = False
         if self._inherited and _nesting.is_deep() and not self._may_share:
             chain, is_link = _nesting.chain()
-            options = _native.Options(self._env | chain, **self._given_options)
+            options = _native.Options(self._surroundings | chain, **self._given_options)
         shared = call.prepared + call.setup.parcels
         execution = function.submit(options, call.arguments, shared, awaited, key, job)
         if is_link:
@@ -417,7 +428,7 @@ class Setup(NamedTuple):
     """What is sent with every call of a `Caller`."""
 
     options: _native.Options
-    env: dict[str, str]
+    surroundings: Surroundings
     #: The pickled program context. Optionally, the initializer follows, then the module settings,
     #: and then the globals of libraries.
     parcels: list[Parcel]

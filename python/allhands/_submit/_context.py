@@ -14,16 +14,16 @@ import posix
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from allhands import _folders, _native, _plugin
+from allhands._native import STARTUP, Surroundings
 from allhands._serialize._pickling import Parcel
 from allhands._shipping import _launcher, _workspace
 from allhands._shipping._environment import Environment
 from allhands._shipping._importer import Importer
-from allhands._shipping._preload import Surroundings
+from allhands._shipping._preload import ImportContext
 from allhands._shipping._sources import Sources, is_installed
 from allhands._worker import _log_levels, _loguru, _output
 
@@ -33,9 +33,6 @@ REPEATED_BYTES_MAX = 2 << 10
 #: An unused log level, for detecting level changes cheaply. `isEnabledFor` puts it in the root
 #: logger's cache, and `logging` clears that cache whenever any level changes.
 _PROBE_LEVEL = -7
-
-#: The environment variable that counts module reloads. A new value gives calls new processes.
-RELOAD_COUNT_VARIABLE = "ALLHANDS_PYTHON_CODE"
 
 _TRACKER_MODULE = "multiprocessing.resource_tracker"
 
@@ -76,16 +73,15 @@ class Context(NamedTuple):
 
 
 class CallEnvironment(NamedTuple):
-    """The pickled `Context`, and the environment variables of the processes that run the calls."""
+    """The pickled `Context`, and the surroundings of the processes that run the calls."""
 
     parcel: Parcel
-    #: The environment variables of executors. Calls with different values run in different
-    #: processes.
-    env: dict[str, str]
-    #: Variables set by the program that only a new process reads, such as `OMP_NUM_THREADS`.
-    startup_env: dict[str, str]
+    #: Calls with different surroundings run in different processes.
+    surroundings: Surroundings = Surroundings()
+    #: What only a new process reads, such as the environment's copy and `OMP_NUM_THREADS`.
+    at_start: Surroundings = Surroundings()
     #: For the imports of a template. A task's calls have none, and inherit those of their caller.
-    surroundings: Surroundings | None = None
+    import_context: ImportContext | None = None
 
 
 class Files(NamedTuple):
@@ -108,12 +104,12 @@ class ContextObserver:
 
     def __init__(
         self,
-        env: Mapping[str, str],
+        surroundings: Surroundings,
         is_embedded: bool,
         environment: Environment | None,
         files: Files,
     ) -> None:
-        self._env = dict(env)
+        self._surroundings = surroundings
         self._is_embedded = is_embedded
         self._environment = environment
         self._files = files
@@ -131,9 +127,9 @@ class ContextObserver:
         if self._environment and self._environment.is_stale(self._reloads()):
             self._last = None
         if any(self._files):
-            named = dict(_native.name_files(self._files.current(), is_single_call))
-            if not named.items() <= self._env.items():
-                self._env = self._env | named
+            now = self._surroundings | _native.name_files(self._files.current(), is_single_call)
+            if now != self._surroundings:
+                self._surroundings = now
                 self._last = None
 
     def snapshot(self) -> CallEnvironment:
@@ -167,10 +163,14 @@ class ContextObserver:
         if self._sources.update() or self._packed is None:
             self._packed = self._pack(pickle.dumps(self._sources.files))
         sources, arrays = self._packed
-        env = self._env | {RELOAD_COUNT_VARIABLE: str(self._sources.generation)}
-        local = None
+        surroundings = self._surroundings | Surroundings(reload_count=self._sources.generation)
+
+        # A variable of `init(env=...)` keeps its value, whatever the program sets later.
         variables = self._changed_variables()
-        later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
+        fixed = surroundings.variables
+        later = {name: one for name, one in variables.items() if os.fsdecode(name) not in fixed}
+
+        local = None
         if self._is_embedded:
             authkey = bytes(multiprocessing.current_process().authkey)
             local = Local(sys.path, authkey, tracker_pipe())
@@ -187,18 +187,19 @@ class ContextObserver:
             _loguru.settings(),
             _has_display(),
         )
-        startup_env = _startup_variables(variables)
-        if not self._is_embedded and (directories := self._module_directories(directory)):
-            startup_env["ALLHANDS_MODULE_FOLDERS"] = os.fsencode("\0".join(directories)).hex()
+
+        folders = [] if self._is_embedded else self._module_directories(directory)
+        at_start = Surroundings(_startup_variables(variables), module_folders=folders)
         if self._environment:
-            startup_env |= self._environment.variables(self._reloads())
+            at_start |= self._environment.surroundings(self._reloads())
+
         decoded = {
             os.fsdecode(name): None if value is None else os.fsdecode(value)
             for name, value in sorted(later.items())
         }
         path = list(map(str, sys.path)) if local else None
-        surroundings = Surroundings(directory, context.argv, decoded, path)
-        return CallEnvironment((pickle.dumps(context), arrays, []), env, startup_env, surroundings)
+        imports = ImportContext(directory, context.argv, decoded, path)
+        return CallEnvironment((pickle.dumps(context), arrays, []), surroundings, at_start, imports)
 
     def _module_directories(self, working_directory: str) -> list[str]:
         """Return the directories of the script and its modules, except the working directory."""
@@ -343,9 +344,9 @@ class ContextApplier:
         _workspace.warn_of_own_python()
         return context
 
-    def apply_to_template(self, surroundings: Surroundings) -> None:
+    def apply_to_template(self, context: ImportContext) -> None:
         """Apply what packages may read at their import. Each fork then applies its own context."""
-        directory, argv, variables, path = surroundings
+        directory, argv, variables, path = context
         encoded = {
             os.fsencode(name): None if value is None else os.fsencode(value)
             for name, value in variables.items()
@@ -354,7 +355,7 @@ class ContextApplier:
         sys.argv[:] = argv
         sys.path[:] = sys.path if path is None else path
         with suppress(OSError):
-            os.chdir(os.environ.get("ALLHANDS_FILES_TREE_ROOT", "") + directory)
+            os.chdir(STARTUP.files_root + directory)
         local = None if path is None else Local(path, b"", "")
         self._last = self._last._replace(argv=argv, variables=encoded, local=local)
 

@@ -7,7 +7,6 @@ the settings of the task that makes them.
 import atexit
 import multiprocessing
 import os
-import posix
 import sys
 import threading
 import time
@@ -20,6 +19,7 @@ from typing import Any, TypeVar, overload
 from allhands import _native
 from allhands._errors import ClusterError
 from allhands._formatting import error_text
+from allhands._native import STARTUP, Surroundings
 from allhands._serialize import _reuse, _script
 from allhands._serialize._arrays import Arrays, drop_copies, in_flight
 from allhands._serialize._pickling import Parcel, pack, unpack
@@ -29,7 +29,7 @@ from allhands._submit import _warnings
 from allhands._submit._cluster_choice import ClusterChoice
 from allhands._submit._context import CallEnvironment, Context, ContextObserver, Files, tracker_pipe
 from allhands._units import seconds
-from allhands._worker import _output, _template
+from allhands._worker import _output
 
 T = TypeVar("T")
 
@@ -41,9 +41,6 @@ LEASE_SECONDS_MIN = 2
 
 #: The protocol holds a lease as 32 bits of milliseconds.
 LEASE_SECONDS_MAX = 49 * 24 * 3600
-
-#: Tells tasks the outputs of a program without a cluster, whose calls name none.
-EMBEDDED_OUTPUTS = "ALLHANDS_KEY_OUTPUTS"
 
 #: More does not fit into a variable. A cluster refuses such calls, so no keys need to match theirs.
 OUTPUT_PATHS_BYTES_MAX = 65_524
@@ -71,6 +68,15 @@ class Session:
         #: The idle `Caller`s of tasks, each with its policy, by their ids.
         self.callers: dict[int, tuple[dict[str, Any], Any]] = {}
         self.has_cached = self.has_ended = False
+
+        # A unique value keeps other runs of the program from reusing our executors or template.
+        surroundings = Surroundings(
+            dict(env),
+            run=os.urandom(8).hex(),
+            has_template=True,
+            local_outputs=_keyed_paths(files.outputs + files.shared) if self.is_embedded else [],
+        )
+
         metadata = "" if self.is_embedded else _launcher.metadata()
         is_portable = _launcher.is_portable(metadata)
         script = _launcher.script(metadata, is_portable)
@@ -88,18 +94,13 @@ class Session:
             target=_output.receive_logs, args=(lines,), name="allhands-log", daemon=True
         )
         self.listener.start()
-        env = dict(env)
-        env[_template.TEMPLATE_VARIABLE] = _template.CHILD_ONLY_VARIABLES
-        if self.is_embedded and (paths := files.outputs + files.shared):
-            env[EMBEDDED_OUTPUTS] = _encode_paths(paths)
+
         if metadata:
-            env.setdefault("ALLHANDS_START_SECONDS", str(_launcher.INSTALL_SECONDS_MAX))
-        # A unique value keeps other runs of the program from reusing our executors or fork server.
-        env["ALLHANDS_PYTHON_RUN"] = os.urandom(8).hex()
+            surroundings = _launcher.TIME_TO_INSTALL | surroundings
         self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
         skips_environment = self.is_embedded or is_portable
         self._observer = ContextObserver(
-            env, self.is_embedded, None if skips_environment else Environment(), files
+            surroundings, self.is_embedded, None if skips_environment else Environment(), files
         )
 
     def add_slots(self, count: int) -> None:
@@ -247,23 +248,28 @@ def _absolute(paths: os.PathLike[str] | Iterable[str | os.PathLike[str]]) -> lis
 def outputs() -> str:
     """Encode the paths that tasks write to, for use in cache keys. Empty if there are none."""
     if entered is not None:
-        name = EMBEDDED_OUTPUTS.encode() if has_legacy_keys() else b"ALLHANDS_OUTPUT_PATHS"
-        return posix.environ.get(name, b"").decode()
+        return _join(STARTUP.local_outputs or STARTUP.outputs).hex()
+
     files = session().files
     paths = files.outputs + files.shared
     if paths and session().is_embedded:
         _native.allow_stored_outputs(paths)
-    return _encode_paths(paths)
+    return _join(_keyed_paths(paths)).hex()
 
 
 def has_legacy_keys() -> bool:
     """Whether the cache may have keys that lack `outputs()`, as embedded ones up to 0.1.2 did."""
-    return session().is_embedded if entered is None else EMBEDDED_OUTPUTS.encode() in posix.environ
+    return session().is_embedded if entered is None else not STARTUP.is_on_cluster
 
 
-def _encode_paths(paths: list[str]) -> str:
-    encoded = os.fsencode("\0".join(map(os.path.realpath, paths)))
-    return encoded.hex() if len(encoded) <= OUTPUT_PATHS_BYTES_MAX else ""
+def _keyed_paths(paths: list[str]) -> list[str]:
+    """The outputs as cache keys have them."""
+    resolved = [os.path.realpath(path) for path in paths]
+    return resolved if len(_join(resolved)) <= OUTPUT_PATHS_BYTES_MAX else []
+
+
+def _join(paths: list[str]) -> bytes:
+    return os.fsencode("\0".join(paths))
 
 
 def session() -> Session:

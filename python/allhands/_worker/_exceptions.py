@@ -14,6 +14,7 @@ from contextlib import suppress
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
+from allhands._native import STARTUP
 from allhands import _native
 from allhands._errors import RemoteTraceback, TaskError
 from allhands._serialize import _script
@@ -54,7 +55,7 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
             f"use {error.name} directly in the task's function"
         )
     if type(error) is ValueError and "read-only" in parts.text:
-        is_run = "ALLHANDS_DRIVER_ID" in os.environ
+        is_run = STARTUP.run_id is not None
         folder = "a folder of `allhands run --share`" if is_run else "allhands.init(share=...)"
         trace += (
             "Large arrays, and memmaps on a cluster, are read-only in tasks. Return the new "

@@ -10,6 +10,7 @@ import sys
 import warnings
 from typing import Any
 
+from allhands._native import STARTUP
 from allhands._shipping import _workspace
 from allhands._shipping._sources import is_installed
 from allhands._worker import _output
@@ -53,7 +54,7 @@ def _claim_number() -> int:
 
     The claim is the name of a socket, which Linux frees when this process ends.
     """
-    pool = os.environ.get("ALLHANDS_PYTHON_EXECUTOR") or os.environ.get("ALLHANDS_PYTHON_RUN")
+    pool = STARTUP.pool or STARTUP.run
     claim = socket.socket(socket.AF_UNIX)
     for number in itertools.count(1):
         try:

@@ -12,6 +12,7 @@ from pathlib import Path
 from posix import fork, waitpid
 from typing import Any, Self
 
+from allhands._native import STARTUP
 from allhands._shipping import _workspace
 from allhands._shipping._sources import is_installed
 from allhands._worker._generators import Generators
@@ -81,7 +82,7 @@ class ImportChecks:
 
     def _read_directory(self) -> int | None:
         """A workspace is private, so only an import can change its time."""
-        return os.stat(".").st_mtime_ns if os.environ.get("ALLHANDS_WORKSPACE") else None
+        return os.stat(".").st_mtime_ns if STARTUP.workspace else None
 
     def find_problem(self) -> str:
         """Say why forks cannot share what has been imported so far. Empty if they can."""

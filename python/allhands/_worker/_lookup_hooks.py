@@ -22,6 +22,7 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
+from allhands._native import STARTUP
 from allhands import _native
 from allhands._shipping import _workspace
 from allhands._shipping._sources import is_installed
@@ -43,12 +44,12 @@ def watch() -> None:
     """Install the hooks, if this process runs tasks for a remote cluster."""
     if _workspace.is_on_cluster() and os.environ.get("ALLHANDS_OBSERVE") != "0":
         _watch_variables()
-        if _workspace.directory or "ALLHANDS_OUTPUT_PATHS" in os.environ:
+        if _workspace.directory or STARTUP.has_outputs:
             _watch_libraries()
         if _workspace.directory:
             _watch_listings()
             _watch_commands()
-        if _workspace.directory and "ALLHANDS_OUTPUT_PATHS" in os.environ:
+        if _workspace.directory and STARTUP.has_outputs:
             _watch_checks()
 
 

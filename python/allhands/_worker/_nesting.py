@@ -11,6 +11,7 @@ import threading
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from allhands._native import STARTUP
 from allhands import _native
 from allhands._errors import ClusterError
 
@@ -20,15 +21,9 @@ OWN_PROCESS_DEPTH_MAX = 32
 #: The maximum number of chains between the program and a nested call. Each occupies one process.
 CHAINS_MAX = 200
 
-ISOLATION_VARIABLE = "ALLHANDS_ISOLATION"
-_CHAIN_VARIABLE = "ALLHANDS_PYTHON_CHAIN"
-
-#: The environment variable that carries `max_tasks_per_child` to an executor process.
-TASKS_MAX_VARIABLE = "ALLHANDS_PYTHON_TASKS_MAX"
-
-#: The environment variables that give a call a process to itself, or let it share one.
-EXCLUSIVE_ENV = {ISOLATION_VARIABLE: "task", _CHAIN_VARIABLE: ""}
-SHARED_ENV = {ISOLATION_VARIABLE: "job", _CHAIN_VARIABLE: ""}
+#: These give a call a process to itself, or let it share one. Neither joins its caller's chain.
+EXCLUSIVE = _native.Surroundings(is_exclusive=True, chain="")
+SHARED = _native.Surroundings(is_exclusive=False, chain="")
 
 
 class Ancestry(NamedTuple):
@@ -71,15 +66,16 @@ def is_deep() -> bool:
     return thread.depth > OWN_PROCESS_DEPTH_MAX
 
 
-def chain() -> tuple[dict[str, str], bool]:
+def chain() -> tuple[_native.Surroundings, bool]:
     """Decide whether a deeply nested call runs in its caller's process or in a new process.
 
-    Returns `(env, is_same_process)`. Workers assign calls to processes by their environment
-    variables, so submitting the call with `env` sends it to the chosen process.
+    Returns `(surroundings, is_same_process)`. Workers assign calls to processes by their
+    surroundings, so submitting the call with these sends it to the chosen process.
     """
-    own = os.environ.get(_CHAIN_VARIABLE, "")
+    own = STARTUP.chain or ""
     if own and (thread.link is None or thread.link.done()):
-        return SHARED_ENV | {_CHAIN_VARIABLE: own}, True
+        return SHARED | _native.Surroundings(chain=own), True
+
     chains = int(own.partition(".")[0] or 0) + 1
     if chains > CHAINS_MAX:
         raise ClusterError(
@@ -87,4 +83,4 @@ def chain() -> tuple[dict[str, str], bool]:
             "processes. Make the task an `async def`, or have it submit the recursive call first: "
             "the first call can share its caller's process"
         )
-    return SHARED_ENV | {_CHAIN_VARIABLE: f"{chains}.{os.urandom(8).hex()}"}, False
+    return SHARED | _native.Surroundings(chain=f"{chains}.{os.urandom(8).hex()}"), False

@@ -16,10 +16,8 @@ import time
 import weakref
 from contextlib import suppress
 
+from allhands._native import STARTUP
 from allhands import _native
-
-#: The environment variable that passes the paths of the two pipes to executor processes.
-PIPES_VARIABLE = "ALLHANDS_PYTHON_PIPES"
 
 #: The signal that wakes the main thread from a blocking call. It is ignored by default.
 _WAKE_SIGNAL = signal.SIGURG
@@ -42,9 +40,7 @@ class ShutdownPipes:
         self._liveness_pipe, unused = os.pipe()
         os.close(unused)
         self._owner = os.getpid()
-        self.pipes = " ".join(
-            f"/proc/{self._owner}/fd/{fd}" for fd in (watched, self._liveness_pipe)
-        )
+        self.pipes = [f"/proc/{self._owner}/fd/{fd}" for fd in (watched, self._liveness_pipe)]
         for fd in (watched, self._signal, self._liveness_pipe):
             weakref.finalize(self, os.close, fd).atexit = False
 
@@ -63,7 +59,7 @@ def flush_at_exit() -> None:
 
 def prepare() -> None:
     """Make this process exit when the `Executor` that it serves ends."""
-    if pipes := os.environ.pop(PIPES_VARIABLE, "").split():
+    if pipes := STARTUP.shutdown_pipes:
         # If the pipes cannot be opened, this process exits only when its job ends.
         with suppress(OSError):
             watched = os.open(pipes[0], os.O_RDONLY | os.O_NONBLOCK)

@@ -13,48 +13,44 @@ import warnings
 from collections.abc import Callable
 from posix import fork, waitpid
 
+from allhands._native import STARTUP
 from allhands import _native
 from allhands._shipping import _preload
 
-#: A program sets this environment variable to declare that it supports a fork server. The worker
-#: sets it to "serve" in the process that is to be the server.
-TEMPLATE_VARIABLE = "ALLHANDS_TEMPLATE"
+#: The first byte of a request for the status of a fork that has ended. Any other asks for a fork.
+_WAIT_REQUEST = b"w"
 
-#: The value that the program gives `TEMPLATE_VARIABLE`. It lists the variables that only forked
-#: children read, so executors that differ in them can share a fork server.
-CHILD_ONLY_VARIABLES = (
-    "ALLHANDS_PYTHON_EXECUTOR,ALLHANDS_PYTHON_INITIALIZER,ALLHANDS_PYTHON_TASKS_MAX,"
-    "ALLHANDS_PYTHON_PIPES,ALLHANDS_PYTHON_CHAIN"
-)
+#: Sent in place of a package's number, once all packages are imported.
+_READY = 0
 
-#: The worker lists here the numbers of the packages at which earlier templates have given up. A
-#: worker of 0.1.4 does not set it, and its templates import nothing.
-_LEFT_OUT_VARIABLE = "ALLHANDS_TEMPLATE_LEFT_OUT"
+#: Sent in place of a fork's id.
+_FORK_FAILED = -1
 
-_EXECUTOR_VARIABLE = "ALLHANDS_EXECUTOR"
+#: A request has the variables of one executor, and Linux allows each to have 128 KiB.
+_REQUEST_BYTES_MAX = 1 << 18
 
 #: The variables that the template's imports have looked for in vain.
 unset_variables: set[str] = set()
 
 
-def serve(enter: Callable[[_preload.Surroundings], None]) -> None:
+def serve(enter: Callable[[_preload.ImportContext], None]) -> None:
     """If this process is a fork server, fork on each request and return only in the children.
 
-    `enter` gives this process the program's surroundings.
+    `enter` gives this process what the program's imports have seen.
     """
-    wanted = os.environ.pop(_preload.VARIABLE, "")
-    left_out = os.environ.pop(_LEFT_OUT_VARIABLE, None)
-    if os.environ.get(TEMPLATE_VARIABLE) != "serve":
+    if not STARTUP.is_template:
         return
+
     _native.become_template()
-    os.environ[TEMPLATE_VARIABLE] = CHILD_ONLY_VARIABLES
     worker = socket.socket(fileno=os.dup(0))
     _move_descriptor(os.open(os.devnull, os.O_RDONLY), 0)
+
     finish_fork = None
-    if wanted and left_out is not None:
-        preload = _preload.Preload.decode(wanted)
-        enter(preload.surroundings)
-        finish_fork = _import_packages(preload, {*map(int, left_out.split())}, worker)
+    if imports := STARTUP.template_imports:
+        preload = _preload.Preload.decode(imports)
+        enter(preload.context)
+        finish_fork = _import_packages(preload, set(STARTUP.left_out_packages), worker)
+
     # Without this, a garbage collection in a child would touch, and so copy, every shared page.
     gc.freeze()
     _fork_on_request(worker)
@@ -96,38 +92,49 @@ def _respond(worker: socket.socket, number: int) -> None:
 
 
 def _fork_on_request(worker: socket.socket) -> None:
-    parent = os.getpid()
-    response = 0
+    """Answer the worker's requests. Only a fork returns."""
+    template = os.getpid()
+    _respond(worker, _READY)
     while True:
-        _respond(worker, response)
-        request, files, _, _ = socket.recv_fds(worker, 1 << 16, 2)
+        request, files, _, _ = socket.recv_fds(worker, _REQUEST_BYTES_MAX, 2)
         if not request:
             os._exit(0)
-        if request.startswith(b"w"):
-            response = waitpid(int(request[1:]), 0)[1]
+        kind, argument = request[:1], request[1:]
+        if kind == _WAIT_REQUEST:
+            _respond(worker, waitpid(int(argument), 0)[1])
             continue
+
         try:
             # Python warns of any thread, but this process has only those that are made for forks.
             with warnings.catch_warnings(action="ignore"):
-                response = fork()
+                child = fork()
         except OSError:
-            response = -1
-        if response == 0:
-            os.setpgid(0, 0)
+            child = _FORK_FAILED
+        if child == 0:
             worker.close()
-            _move_descriptor(files[0], 1)
-            _move_descriptor(files[1], 2)
-            path, *variables = os.fsdecode(request[1:]).split("\0")
-            for variable in variables:
-                name, _, value = variable.partition("=")
-                os.environ[name] = value
-            os.environ[_EXECUTOR_VARIABLE] = f"{parent}:{path}"
+            _become_executor(template, argument, files)
             return
-        if response > 0:
-            # Set the process group here too: the worker may kill it before the child gets to run.
-            os.setpgid(response, response)
+
+        # Set the process group here too: the worker may kill it before the child gets to run.
+        if child != _FORK_FAILED:
+            os.setpgid(child, child)
         for file in files:
             os.close(file)
+        _respond(worker, child)
+
+
+def _become_executor(template: int, description: bytes, outputs: list[int]) -> None:
+    """Give this fork what the worker would have given a process that it has started itself."""
+    os.setpgid(0, 0)
+    _move_descriptor(outputs[0], 1)
+    _move_descriptor(outputs[1], 2)
+
+    socket_path, *variables = os.fsdecode(description).split("\0")
+    for variable in variables:
+        name, _, value = variable.partition("=")
+        os.environ[name] = value
+    os.environ.update([_native.executor_mark(template, socket_path)])
+    _native.reread_startup()
 
 
 def _move_descriptor(file: int, target: int) -> None:

@@ -5,9 +5,8 @@ use std::fs;
 use std::path::Path;
 
 use allhands::prelude::*;
-use allhands_variables::{
-    ALLHANDS_DRIVER_CHECKPOINTS, ALLHANDS_DRIVER_ID, ALLHANDS_DRIVER_WARNINGS,
-};
+use allhands_common::options::{RunContext, process};
+use allhands_common::path::PathBytes;
 
 use crate::laptop::{AS_PROGRAM, Program, Project, with_both_kinds_of_workers};
 use crate::reuse::Reused;
@@ -33,12 +32,14 @@ fn run_as_driver(
     let own = tempfile::tempdir().unwrap();
     let warnings = own.path().join("warnings");
     let checkpoints = ["ckpt", "train.log"].map(|name| project.directory.join(name));
+    let context = RunContext {
+        id: Some("1".into()),
+        checkpoints: PathBytes::from_paths(&checkpoints),
+        warnings_file: Some(PathBytes::new(&warnings)),
+        ..RunContext::default()
+    };
     let mut command = project.command(program);
-    command.env(ALLHANDS_DRIVER_CHECKPOINTS, std::env::join_paths(checkpoints).unwrap());
-    command
-        .env(ALLHANDS_DRIVER_ID, "1")
-        .env(ALLHANDS_DRIVER_WARNINGS, &warnings)
-        .env("PWD", &project.directory);
+    command.envs(process::environment(context.into_variables())).env("PWD", &project.directory);
     command.env("ALLHANDS_CACHE", own.path()).env("ALLHANDS_SHARE", &project.directory);
     let (code, out, errors) = run(command.envs(variables.iter().copied()));
     assert_eq!(code, Some(0), "{out}{errors}");
@@ -187,7 +188,7 @@ pub(crate) fn driver_compares_a_list_of_several_pieces() {
     for n in 0..4500u32 {
         let mut name = [0; 120];
         blake3::Hasher::new().update(&n.to_le_bytes()).finalize_xof().fill(&mut name);
-        write(&project, &[&allhands_os::hex::encode(&name)], "");
+        write(&project, &[&allhands_common::hex::encode(&name)], "");
     }
     write(&project, &["input"], "1");
     start();

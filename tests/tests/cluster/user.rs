@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use allhands::prelude::*;
-use allhands_common::options::environment::WORKSPACE_ROOT;
+use allhands_common::options::placement::WORKSPACE_ROOT;
+use allhands_common::options::process::placement;
 use allhands_store::tree::under_root;
-use allhands_variables::{ALLHANDS_EXECUTOR_STORE, ALLHANDS_FILES_TREE_COPY, ALLHANDS_WORKSPACE};
 
 use crate::batch::{connect, connect_to};
 use crate::support::{Again, Dev, allhands, eventually, output, skip};
@@ -103,13 +103,13 @@ fn places((_, table): (Shared<[u8]>, PathBuf)) -> Vec<PathBuf> {
             directory.join("secret")
         });
     let variables = format!("/proc/{}/environ", std::process::id());
-    let below = |variable: &str| PathBuf::from(std::env::var_os(variable).unwrap());
-    let roots = [below(ALLHANDS_FILES_TREE_COPY), below(ALLHANDS_WORKSPACE).join(WORKSPACE_ROOT)];
+    let workspace = placement().workspace.as_ref().unwrap().join(WORKSPACE_ROOT);
+    let roots = [placement().trees.files.copy.as_deref(), Some(&workspace)];
     // Where any user may mount the folder, the worker has no copy of it.
-    let tables = roots.into_iter().filter(|root| root != "").map(|root| under_root(&root, &table));
+    let tables = roots.into_iter().flatten().map(|root| under_root(root, &table));
     let own: Vec<_> = [temporary, in_home, variables.into()].into_iter().chain(tables).collect();
     assert!(own.iter().all(|path| File::open(path).is_ok()));
-    let store = std::env::var_os(ALLHANDS_EXECUTOR_STORE).unwrap();
+    let store = placement().store.as_deref().unwrap();
     own.into_iter().chain([store.into()]).collect()
 }
 

@@ -10,7 +10,6 @@ use allhands_common::policy::{Policy, Prefer};
 use allhands_common::resources::{Resources, is_saving_after};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{RangeEnd, WorkerBatch};
-use allhands_variables::{ALLHANDS_FOLDER_TIME, ALLHANDS_GIVEN, ALLHANDS_TEMPLATE_IMPORTS};
 
 use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
@@ -225,16 +224,21 @@ impl Agent {
         let policy = &shared.spec.policy;
         let threads = if attempt.runs_alone { 1 } else { attempt.threads };
         let cpus = self.slots_needed(policy);
+
+        // Sort the variables so that kinds compare equal: nested calls list the same variables in
+        // another order.
         let mut options = shared.spec.options.for_executors();
-        // Sort the environment variables so that kinds compare equal: nested calls list the same
-        // variables in another order.
-        options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
-        options.env.retain(|(name, _)| name != ALLHANDS_TEMPLATE_IMPORTS);
+        let surroundings = &mut options.surroundings;
+        surroundings.variables.sort_by(|(one, _), (other, _)| one.cmp(other));
+        surroundings.python.template_imports = None;
+
         // These differ between versions, and executors take them from each batch.
-        if options.has_versioned_files() {
-            options.trees.files.id_and_fingerprints = None;
-            options.env.retain(|(name, _)| name != ALLHANDS_GIVEN && name != ALLHANDS_FOLDER_TIME);
+        if surroundings.has_versioned_files() {
+            surroundings.trees.files.stamp = None;
+            surroundings.inputs_digest = None;
+            surroundings.files.changed_at_ns = None;
         }
+
         let kind = ExecutorKind {
             program: shared.program.id,
             owner: shared.owner.clone(),
@@ -294,13 +298,14 @@ impl Agent {
         let shared = self.batch_data_of(piece)?;
         let program = shared.program.clone();
         let first_job = shared.job;
+
+        // The kind leaves these out, but the process starts with those of its first batch.
         let mut options = kind.options.clone();
-        options.trees.files = shared.spec.options.trees.files.clone();
-        let imports =
-            shared.spec.options.env_value(ALLHANDS_TEMPLATE_IMPORTS).filter(|it| !it.is_empty());
-        options
-            .env
-            .extend(imports.map(|imports| (ALLHANDS_TEMPLATE_IMPORTS.into(), imports.into())));
+        let first = &shared.spec.options.surroundings;
+        options.surroundings.trees.files = first.trees.files.clone();
+        options.surroundings.python.template_imports =
+            first.python.template_imports.clone().filter(|imports| !imports.is_empty());
+
         if !self.has_room_for_executors() && !options.is_driver {
             // If no executor can be stopped, the limit may be exceeded in two cases: blocked tasks
             // may be waiting for this piece, or a slowly starting executor has lent its slots.

@@ -7,7 +7,7 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Dependency;
 use allhands_common::limit::ENTRY_BYTES_MAX;
-use allhands_common::options::variables::Variables;
+use allhands_common::options::Variables;
 use allhands_common::policy::BatchSpec;
 use bytes::Bytes;
 
@@ -22,7 +22,7 @@ pub struct CallBatch {
     /// afterwards the number that `submit` returned for that batch.
     pub call_number: Option<u32>,
     pub spec: BatchSpec,
-    /// The context of `map_with`, or empty.
+    /// The context that the tasks share, or empty.
     pub context: Bytes,
     pub arguments: CallSegment,
     /// Arrays that the arguments and the context refer to.

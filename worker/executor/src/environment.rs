@@ -1,24 +1,21 @@
 //! Gives tasks the calling program's working directory, locale, time zone and log level, and the
 //! environment variables that it has set.
 //!
-//! These settings are passed as environment variables. Executors of an embedded cluster get a
+//! These settings are part of a call's [`Surroundings`]. Executors of an embedded cluster get a
 //! snapshot of the program's whole environment instead; see [`SnapshotId`].
 
-use std::ffi::OsString;
 use std::io::{self, Write};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{self, Path, PathBuf};
 use std::sync::{LazyLock, Once};
 
+use allhands_calls::command_line;
+use allhands_common::options::process::{placement, surroundings};
+use allhands_common::options::{Surroundings, Variables};
+use allhands_common::path::PathBytes;
 use allhands_os::env_snapshot::{self, SnapshotId};
-use allhands_os::{command_line, hex, variables};
-use allhands_store::tree::stamp;
-use allhands_variables::{
-    ALLHANDS_COMMAND_LIBRARIES, ALLHANDS_DIRECTORY, ALLHANDS_DIRECTORY_HEX,
-    ALLHANDS_DIRECTORY_STAMP, ALLHANDS_ECHO, ALLHANDS_FILES_TREE_ROOT,
-    ALLHANDS_LIBRARIES_TREE_LIBRARIES, ALLHANDS_LIBRARY_PATH, ALLHANDS_LOG, ALLHANDS_MOMENT,
-    ALLHANDS_OBSERVE, ALLHANDS_STACK,
-};
+use allhands_os::variables;
+use allhands_store::tree::{stamp, under_root};
+use allhands_variables::{ALLHANDS_ECHO, ALLHANDS_OBSERVE};
 use rustix::process::{Resource, getrlimit};
 
 use crate::logging;
@@ -75,47 +72,54 @@ fn time_zone_of(link: &Path) -> Option<String> {
 /// The stack size of a task thread, in bytes. It is at least that of the program's main thread, so
 /// that a recursion that works in `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
-    let setting =
-        [ALLHANDS_STACK, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
-    setting.into_iter().flatten().fold(*MAIN_STACK_BYTES, usize::max)
+    let of_program = surroundings().stack_bytes.map(|bytes| bytes as usize);
+    let of_threads = std::env::var("RUST_MIN_STACK").ok().and_then(|bytes| bytes.parse().ok());
+    of_program.into_iter().chain(of_threads).fold(*MAIN_STACK_BYTES, usize::max)
 }
 
-/// The extra environment variables of executors. `is_remote` means that they are not children of
-/// this process.
-pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
-    // A task's calls inherit the task's environment.
+/// What all tasks of this program are told about it now. `is_remote` means that their executors are
+/// not children of this process.
+pub fn of_this_program(is_remote: bool) -> Surroundings {
+    // A task's calls inherit the task's surroundings.
     if crate::is_executor() {
-        return Vec::new();
+        return Surroundings::default();
     }
-    let log = logging::encode_filter().map(|filter| (ALLHANDS_LOG, filter));
-    let mut all: Vec<(&str, String)> = log.into_iter().collect();
-    if is_remote {
-        if let Ok(path) = std::env::current_dir() {
-            all.push(match path.to_str() {
-                Some(text) => (ALLHANDS_DIRECTORY, text.to_owned()),
-                None => (ALLHANDS_DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
-            });
-            all.push((ALLHANDS_DIRECTORY_STAMP, stamp::for_path(&path)));
-        }
-        all.push((ALLHANDS_ECHO, std::env::var(ALLHANDS_ECHO).unwrap_or_else(|_| "1".into())));
-        all.extend(
-            INITIAL_LIBRARY_PATH.clone().map(|directories| (ALLHANDS_LIBRARY_PATH, directories)),
-        );
-        all.extend(
-            FORWARDED_VARIABLES.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))),
-        );
-        if std::env::var_os("TZ").is_none() {
-            all.extend(TIME_ZONE.clone().map(|zone| ("TZ", zone)));
-        }
-        all.push((ALLHANDS_STACK, MAIN_STACK_BYTES.to_string()));
-        all.extend(command_line::environment_variable());
-    } else {
-        all.extend(SnapshotId::capture().map(|now| (ALLHANDS_MOMENT, now.to_env_value())));
+
+    let log_levels = logging::program_levels();
+    if !is_remote {
+        let snapshot = SnapshotId::capture().map(|SnapshotId(number)| number);
+        return Surroundings { log_levels, snapshot, ..Surroundings::default() };
     }
-    let all = all.into_iter().map(|(name, value)| (name.to_owned(), value));
+
+    let directory = std::env::current_dir().ok();
+    Surroundings {
+        variables: forwarded_variables(),
+        directory_stamp: directory.as_deref().map(stamp::for_path),
+        directory: directory.map(PathBytes::new),
+        library_path: INITIAL_LIBRARY_PATH.clone(),
+        stack_bytes: Some(*MAIN_STACK_BYTES as u64),
+        command_line: command_line::describe(),
+        log_levels,
+        ..Surroundings::default()
+    }
+}
+
+/// The variables of this program that go to other machines.
+fn forwarded_variables() -> Variables {
+    let echo = std::env::var(ALLHANDS_ECHO).unwrap_or_else(|_| "1".into());
+    let mut all = vec![(ALLHANDS_ECHO.to_owned(), echo)];
+
+    let with_value = |name: &str| Some((name.to_owned(), std::env::var(name).ok()?));
+    all.extend(FORWARDED_VARIABLES.into_iter().filter_map(with_value));
+    if std::env::var_os("TZ").is_none() {
+        all.extend(TIME_ZONE.clone().map(|zone| ("TZ".to_owned(), zone)));
+    }
+
     // An interpreter sends its changed variables with each call instead.
-    let assigned = (is_remote && env_snapshot::is_enabled()).then(assigned_variables);
-    all.chain(assigned.into_iter().flatten()).collect()
+    if env_snapshot::is_enabled() {
+        all.extend(assigned_variables());
+    }
+    all
 }
 
 /// The environment variables that the program has set itself. Those that are not UTF-8 are skipped,
@@ -139,7 +143,7 @@ fn assigned_variables() -> impl Iterator<Item = (String, String)> {
 
 /// Whether this executor was started by a worker of a real cluster.
 pub fn is_remote() -> bool {
-    std::env::var_os(ALLHANDS_STACK).is_some()
+    surroundings().stack_bytes.is_some()
 }
 
 /// Whether this executor may [observe](allhands_os::observe) the C library.
@@ -149,20 +153,17 @@ pub(crate) fn may_observe() -> bool {
 
 /// The working directory of the program that this executor serves, if that is on another machine.
 pub(crate) fn program_directory() -> Option<PathBuf> {
-    let in_hex =
-        || hex::decode(&std::env::var(ALLHANDS_DIRECTORY_HEX).ok()?).map(OsString::from_vec);
-    std::env::var_os(ALLHANDS_DIRECTORY).or_else(in_hex).map(PathBuf::from)
+    surroundings().directory.as_deref().map(Path::to_path_buf)
 }
 
 /// Removes the program's copies of system libraries from `LD_LIBRARY_PATH`, so that commands
 /// started by tasks use the worker's libraries. This process is unaffected, because its loader has
 /// already read the path.
 pub(crate) fn hide_shipped_libraries() {
-    let variable = |name: &str| std::env::var(name).ok();
-    let ours = variable(ALLHANDS_LIBRARIES_TREE_LIBRARIES).filter(|ours| !ours.is_empty());
-    if let (Some(ours), Some(kept), Some(all)) =
-        (ours, variable(ALLHANDS_COMMAND_LIBRARIES), variable("LD_LIBRARY_PATH"))
-        && let Some(theirs) = all.strip_prefix(&ours)
+    if let Some(ours) = &placement().trees.libraries.library_path
+        && let Some(kept) = &placement().command_library_path
+        && let Ok(all) = std::env::var("LD_LIBRARY_PATH")
+        && let Some(theirs) = all.strip_prefix(ours)
     {
         let all = format!("{kept}{theirs}");
         variables::replace("LD_LIBRARY_PATH", all.trim_start_matches(':').as_ref());
@@ -173,8 +174,10 @@ pub(crate) fn hide_shipped_libraries() {
 pub fn install() {
     hide_shipped_libraries();
     if let Some(directory) = program_directory() {
-        let mut path = std::env::var_os(ALLHANDS_FILES_TREE_ROOT).unwrap_or_default();
-        path.push(directory);
+        let path = match placement().trees.files.root() {
+            Some(root) => under_root(root, directory),
+            None => directory,
+        };
         // A failure is ignored, because tasks that use no files can run in any directory.
         _ = std::env::set_current_dir(path);
     }

@@ -4,12 +4,13 @@
 //! before it ends. So the disks are checked at the moment when a write or a command fails.
 
 use std::ffi::CString;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use allhands_common::failure::Cause;
-use allhands_variables::{ALLHANDS_EXECUTOR_STORE, ALLHANDS_WORKSPACE};
+use allhands_common::options::process::placement;
 use rustix::fs::{stat, statvfs};
 use rustix::process::geteuid;
 
@@ -33,8 +34,8 @@ struct Directory {
 }
 
 impl Directory {
-    fn from_variable(name: &str) -> Option<Self> {
-        let path = CString::new(std::env::var_os(name)?.into_vec()).ok()?;
+    fn new(path: &Path) -> Option<Self> {
+        let path = CString::new(path.as_os_str().as_bytes()).ok()?;
         let device = stat(&path).ok()?.st_dev;
         Some(Self { path, device })
     }
@@ -49,11 +50,15 @@ impl Directory {
     }
 }
 
-/// Finds the worker's directories, before a task can change the variables that name them.
+/// Finds the worker's directories, before a task can change `TMPDIR`.
 pub(crate) fn find_directories() {
-    let variables = [ALLHANDS_WORKSPACE, ALLHANDS_EXECUTOR_STORE, "TMPDIR"];
-    DIRECTORIES
-        .get_or_init(|| variables.into_iter().filter_map(Directory::from_variable).collect());
+    let temporary = std::env::var_os("TMPDIR");
+    let paths = [
+        placement().workspace.as_deref(),
+        placement().store.as_deref(),
+        temporary.as_deref().map(Path::new),
+    ];
+    DIRECTORIES.get_or_init(|| paths.into_iter().flatten().filter_map(Directory::new).collect());
 }
 
 /// Records it if a disk of the worker is full now, or is the `full_device` that has just refused a

@@ -1,121 +1,119 @@
 //! Runs the function that prepares a process for the tasks of a `Parallel`.
 //!
-//! The initializer's call is encoded in an environment variable of the batch. So a worker of any
-//! release keeps tasks with different initializers in different processes, and nested calls inherit
-//! the initializer.
-//!
-//! ```text
-//! scope | module | offset | arguments | label        with spaces between them
-//! ```
-//! The scope only serves to give calls with different scopes different processes. The arguments are
-//! a one-row segment in hexadecimal, or `@` and a reference to the blob that holds that segment.
+//! The initializer's call is part of the batch's surroundings. So tasks with different initializers
+//! run in different processes, and nested calls inherit the initializer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task;
-use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
-use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
+use allhands_common::options::surroundings::{Initializer, InitializerArguments};
 use allhands_common::segment::{ARITY_MAX, Segment};
-use allhands_os::hex;
 use allhands_os::sync::Mutex;
-use allhands_variables::ALLHANDS_INITIALIZER;
 use bytes::Bytes;
 
 use crate::program::{self, CallStatus, Codec};
 use crate::{last_error, panics, workspace};
 
-/// The result of the initializer's last run, and the batch that it ran for. Other tasks wait for
-/// this lock while it runs.
-static LAST_RESULT: Mutex<Option<(BatchId, Result<(), Cause>)>> = Mutex::new(None);
+/// Other tasks wait for this lock while the initializer runs.
+static HISTORY: Mutex<History> = Mutex::new(History::NotRun);
 
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
 
-/// The segment with the arguments of an initializer.
-#[derive(Debug, Clone, Copy)]
-pub enum Arguments<'a> {
-    Inline(&'a [u8]),
-    Stored(BlobRef),
+/// How the initializer has fared in this process.
+enum History {
+    NotRun,
+    Succeeded,
+    Failed(Failure),
 }
 
-/// Builds the environment variable that makes executors call the function `name`, which is shown as
-/// `label`. `scope` must contain no space.
-pub fn encode_variable(
-    scope: &str,
-    name: FunctionName,
-    arguments: Arguments<'_>,
-    label: &str,
-) -> (String, String) {
-    let arguments = match arguments {
-        Arguments::Inline(segment) => hex::encode(segment),
-        Arguments::Stored(blob) => format!("@{}", hex::encode(&blob.to_bytes())),
-    };
-    (
-        ALLHANDS_INITIALIZER.into(),
-        format!("{scope} {} {} {arguments} {label}", name.module, name.offset),
-    )
+struct Failure {
+    label: String,
+    /// The batch that it has last run for.
+    batch: BatchId,
+    reason: String,
+    first_reason: String,
 }
 
-/// Whether a task's calls inherit this environment variable. Calls made by an initializer do not
-/// inherit the initializer, because they would wait for it to finish.
-pub(crate) fn is_inherited(variable: &str) -> bool {
-    variable != ALLHANDS_INITIALIZER || !IS_RUNNING.load(Ordering::SeqCst)
+impl Failure {
+    fn cause(&self) -> Cause {
+        let Self { label, reason, first_reason, .. } = self;
+        if reason == first_reason {
+            return Cause::Program { message: format!("the initializer {label} failed: {reason}") };
+        }
+
+        // A half-finished first run may be the cause of this failure.
+        let first = first_reason.lines().next().unwrap_or_default();
+        let message = format!(
+            "the initializer {label} failed: {first}\nrun again in the same process, it failed \
+             thus: {reason}"
+        );
+        Cause::Program { message }
+    }
 }
 
-/// Runs the initializer that the variable's `value` describes, unless it has succeeded, or has
-/// failed for this `batch`.
+/// Whether the initializer is running. Its own calls must not inherit it, because they would wait
+/// for it to finish.
+pub(crate) fn is_running() -> bool {
+    IS_RUNNING.load(Ordering::SeqCst)
+}
+
+/// Runs the initializer, unless it has succeeded, or has failed for this `batch`.
 ///
 /// # Errors
 /// The initializer has failed.
-pub(crate) fn run(value: &str, batch: BatchId) -> Result<(), Cause> {
-    let mut ended = LAST_RESULT.lock();
-    if let Some((_, how)) = ended.as_ref().filter(|(of, how)| how.is_ok() || *of == batch) {
-        return how.clone();
+pub(crate) fn run(initializer: &Initializer, batch: BatchId) -> Result<(), Cause> {
+    let mut history = HISTORY.lock();
+    match &*history {
+        History::Succeeded => return Ok(()),
+        History::Failed(failure) if failure.batch == batch => return Err(failure.cause()),
+        History::Failed(_) | History::NotRun => {}
     }
-    let mut words = value.splitn(5, ' ').skip(1);
-    let [module, offset, arguments, label] = [(); 4].map(|()| words.next().unwrap_or_default());
+
     IS_RUNNING.store(true, Ordering::SeqCst);
-    let how = call(module, offset, arguments).map_err(|why| {
-        let mut message = format!("the initializer {label} failed: {why}");
-        // A half-finished first run may be the cause of this failure.
-        if let Some((_, Err(Cause::Program { message: first }))) = &*ended
-            && !first.starts_with(&message)
-        {
-            let first = first.lines().next().unwrap_or_default();
-            message = format!("{first}\nrun again in the same process, it failed thus: {why}");
-        }
-        Cause::Program { message }
-    });
+    let result = call(initializer);
     IS_RUNNING.store(false, Ordering::SeqCst);
     workspace::note_initialized();
-    ended.insert((batch, how)).1.clone()
+
+    let Err(reason) = result else {
+        *history = History::Succeeded;
+        return Ok(());
+    };
+    let first_reason = match &*history {
+        History::Failed(earlier) => earlier.first_reason.clone(),
+        History::NotRun | History::Succeeded => reason.clone(),
+    };
+    let failure = Failure { label: initializer.label.clone(), batch, reason, first_reason };
+    let cause = failure.cause();
+    *history = History::Failed(failure);
+    Err(cause)
 }
 
-fn call(module: &str, offset: &str, arguments: &str) -> Result<(), String> {
+fn call(Initializer { function, arguments, .. }: &Initializer) -> Result<(), String> {
     struct Mapped(Arc<Mapping>);
     impl AsRef<[u8]> for Mapped {
         fn as_ref(&self) -> &[u8] {
             self.0.mapped_bytes()
         }
     }
-    let damaged =
-        || format!("the variable {ALLHANDS_INITIALIZER} is damaged: leave it to allhands");
-    let (module, offset) = module.parse().ok().zip(offset.parse().ok()).ok_or_else(damaged)?;
-    let function = program::find(FunctionName { module, offset })?.entry_point();
-    let bytes = hex::decode(arguments.trim_start_matches('@')).ok_or_else(damaged)?;
-    let bytes = match arguments.starts_with('@') {
-        true => {
-            Bytes::from_owner(Mapped(mapping::map_encoded_reference(&bytes).map_err(cause_text)?))
+
+    let function = program::find(*function)?.entry_point();
+    let bytes = match arguments {
+        InitializerArguments::Inline(bytes) => bytes.clone(),
+        InitializerArguments::Stored(blob) => {
+            Bytes::from_owner(Mapped(mapping::map_blob(*blob).map_err(cause_text)?))
         }
-        false => bytes.into(),
     };
+
+    let damaged = || "its arguments are damaged; this is a bug in allhands".to_owned();
     let segment = Segment::parse(bytes).map_err(|_| damaged())?;
     let mut strings = [&[][..]; ARITY_MAX];
     let row = segment.row(0, &mut strings).zip(Codec::from_byte(segment.codec()));
     let ((_, arity), codec) = row.ok_or_else(damaged)?;
+
     last_error::set_should_format(true);
     let run = || panics::catch(|| function(codec, &strings[..arity], &mut Vec::new()));
     let is_refused = |ran: &_| matches!(ran, Ok(CallStatus::BadArgument { .. }));

@@ -31,7 +31,7 @@ mod collect;
 mod driver;
 pub mod environment;
 mod full_disk;
-pub mod initializer;
+mod initializer;
 pub mod last_error;
 mod link;
 pub mod local;
@@ -53,9 +53,11 @@ use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use allhands_calls::command_line;
+use allhands_common::options::process;
 use allhands_common::wire::executor::{EXIT_CANNOT_RUN, EXIT_LINK_FAILED};
-use allhands_os::{command_line, open_files, stack};
-use allhands_variables::ALLHANDS_EXECUTOR;
+use allhands_os::executor_mark::Mark;
+use allhands_os::{open_files, stack};
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
@@ -144,7 +146,10 @@ fn set_limits() {
     // Without this a crash in user code writes gigabytes of core somewhere.
     let none = Rlimit { current: Some(0), maximum: Some(0) };
     _ = rustix::process::setrlimit(Resource::Core, none);
-    open_files::restore_limit();
+
+    if let Some(limit) = process::placement().open_files_max {
+        open_files::restore_limit(limit);
+    }
 }
 
 /// Makes the kernel's OOM killer prefer this executor to its worker and to the program.
@@ -171,13 +176,12 @@ pub fn exit_if_uninitialized_executor() {
 }
 
 /// The worker's pid and socket, if a worker started this process as an executor. Processes that a
-/// task starts inherit the variable, so it counts only in direct children of that worker.
+/// task starts inherit the mark, so it counts only in direct children of that worker.
 fn parent_worker() -> Option<(Pid, PathBuf)> {
-    let value = std::env::var(ALLHANDS_EXECUTOR).ok()?;
-    let (worker, socket) = value.split_once(':')?;
-    let worker = Pid::from_raw(worker.parse().ok()?)?;
+    let Mark { parent, socket } = Mark::of_this_process()?;
+    let worker = Pid::from_raw(parent.parse().ok()?)?;
     if rustix::process::getppid() == Some(worker) {
-        return Some((worker, socket.into()));
+        return Some((worker, socket));
     }
     // A living worker of another user gives a different error.
     if rustix::process::test_kill_process(worker) == Err(Errno::SRCH) {

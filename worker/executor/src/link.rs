@@ -7,15 +7,13 @@ use std::path::Path;
 
 use allhands_calls::arrays::blob_socket;
 use allhands_common::id::WorkerId;
-use allhands_common::options::Isolation;
-use allhands_common::options::variables::{self};
+use allhands_common::options::{Isolation, process};
 use allhands_common::wire::executor::{
     FromExecutor, HEADER_BYTES, OLDEST_WORKER_VERSION, ToExecutor, VERSION, read_frame,
     read_header, write_frame,
 };
 use allhands_os::cell::Cell;
 use allhands_os::fd_passing;
-use allhands_variables::ALLHANDS_ISOLATION;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::net::sockopt::set_socket_send_buffer_size;
@@ -37,7 +35,6 @@ pub(super) struct Link {
     pub(super) writer: Writer,
     pub(super) cell: Cell,
     pub(super) worker: WorkerId,
-    pub(super) worker_version: u16,
     pub(super) lanes: u32,
     /// Whether no task may start here while another is blocked.
     pub(super) is_exclusive: bool,
@@ -80,10 +77,8 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         return Err(io::Error::other(message));
     }
     blob_socket::set_socket(blob_fd);
-    let isolation =
-        std::env::var(ALLHANDS_ISOLATION).ok().and_then(|value| variables::parse_isolation(&value));
-    let is_exclusive = isolation == Some(Isolation::Task);
-    Ok(Link { reader, writer, cell, worker, worker_version: version, lanes, is_exclusive })
+    let is_exclusive = process::startup().options.isolation == Some(Isolation::Task);
+    Ok(Link { reader, writer, cell, worker, lanes, is_exclusive })
 }
 
 /// Reads frames.

@@ -1,12 +1,7 @@
 //! Sends what tasks log with `log` and `tracing` to their program.
 //!
-//! The program describes its filter in one environment variable, with spaces between the words:
-//!
-//! ```text
-//! level of log | level of tracing | how often the filter has changed
-//! ```
-//! Executors keep what they learn of the [`filter`], so the last word gives a changed filter new
-//! executors.
+//! The program tells its most verbose [levels](LogLevels), and is asked for the rest of its
+//! [`filter`].
 
 mod filter;
 mod first_use;
@@ -15,9 +10,10 @@ mod subscriber;
 
 use std::io::{self, Write};
 
-use allhands_calls::event::{Event, filter::count_changes};
+use allhands_calls::event::{Event, filter::count_changes, log_level, tracing_level};
+use allhands_common::options::process::surroundings;
+use allhands_common::options::surroundings::LogLevels;
 use allhands_common::wire::note::Line;
-use allhands_variables::ALLHANDS_LOG;
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, dispatcher};
@@ -28,24 +24,20 @@ use self::subscriber::ForwardingSubscriber;
 use crate::tasks;
 
 /// Describes what this program logs. `None` if it logs nothing.
-pub(crate) fn encode_filter() -> Option<String> {
-    let of_tracing =
-        if dispatcher::has_been_set() { LevelFilter::current() } else { LevelFilter::OFF };
-    // A subscriber gets the records of `log` too, if the program has no logger.
-    let of_log = of_tracing.to_string().parse().unwrap_or(log::LevelFilter::Off);
-    let of_log = log::max_level().max(of_log).to_level()?.as_str().to_lowercase();
-    Some(format!("{of_log} {of_tracing} {}", count_changes()))
-}
+pub(crate) fn program_levels() -> Option<LogLevels> {
+    let of_tracing = LevelFilter::current().into_level().filter(|_| dispatcher::has_been_set());
+    let of_tracing = of_tracing.map(subscriber::level_of);
 
-fn levels() -> String {
-    std::env::var(ALLHANDS_LOG).unwrap_or_default()
+    // A subscriber gets the records of `log` too, if the program has no logger.
+    let of_log = log::max_level().to_level().map(logger::level_of).max(of_tracing)?;
+    Some(LogLevels { of_log, of_tracing, filter_changes: count_changes() })
 }
 
 pub(crate) fn install_logger() {
-    if let Some(Ok(level)) = levels().split(' ').next().map(str::parse)
+    if let Some(levels) = surroundings().log_levels
         && log::set_logger(&ForwardingLogger).is_ok()
     {
-        log::set_max_level(level);
+        log::set_max_level(log_level(levels.of_log).to_level_filter());
     }
 }
 
@@ -54,10 +46,8 @@ pub(crate) fn install_subscriber() {
     if dispatcher::get_default(|own| !own.is::<NoSubscriber>()) {
         return;
     }
-    if let Some(Ok(level)) = levels().split(' ').nth(1).map(str::parse)
-        && level != LevelFilter::OFF
-    {
-        first_use::install(Dispatch::new(ForwardingSubscriber::new(level)));
+    if let Some(level) = surroundings().log_levels.and_then(|levels| levels.of_tracing) {
+        first_use::install(Dispatch::new(ForwardingSubscriber::new(tracing_level(level).into())));
     }
 }
 

@@ -48,10 +48,13 @@ use allhands_common::execution::DependencyKind;
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::options::environment::{
+use allhands_common::options::Surroundings;
+use allhands_common::options::placement::{
     COPIED_FILES_LIST, MOUNTED_FILES_LIST, PRIVATE_DIRECTORIES_LIST, WORKER_FILES_LIST,
     WORKSPACE_ROOT,
 };
+use allhands_common::options::process::{self, placement, surroundings};
+use allhands_common::path::PathBytes;
 use allhands_common::segment::Segment;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::executor::StartedTaskRef;
@@ -59,13 +62,8 @@ use allhands_common::wire::note::Line;
 use allhands_os::observe::repair::{self, Failed};
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX, unobserved};
 use allhands_os::sync::Mutex;
-use allhands_os::{hex, view};
+use allhands_os::view;
 use allhands_store::tree::under_root;
-use allhands_variables::{
-    ALLHANDS_COMMANDS, ALLHANDS_DRIVER, ALLHANDS_FILES_TREE, ALLHANDS_FILES_TREE_COPY,
-    ALLHANDS_FOLDER_TIME, ALLHANDS_MOUNT_HOLDER, ALLHANDS_OUTPUT_PATHS, ALLHANDS_RELOCATES,
-    ALLHANDS_SHARED_PATHS, ALLHANDS_UMASK, ALLHANDS_VIEW, ALLHANDS_WORKSPACE,
-};
 use rustix::fs::Mode;
 
 use crate::call_batch::CallBatch;
@@ -138,7 +136,7 @@ pub(crate) struct Warning {
 /// # Errors
 /// The same as those of [`view::enter`].
 pub fn enter_view() -> io::Result<()> {
-    std::env::var_os(ALLHANDS_VIEW).map_or(Ok(()), |directory| view::enter(directory.as_ref()))
+    placement().view.as_deref().map_or(Ok(()), view::enter)
 }
 
 /// Opens the workspace of this executor, if it is on a real cluster.
@@ -151,65 +149,19 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     else {
         return Ok(());
     };
-    let outputs = hex::decode_paths(&std::env::var(ALLHANDS_OUTPUT_PATHS).unwrap_or_default());
-    let workspace_dir = std::env::var_os(ALLHANDS_WORKSPACE)
-        .filter(|workspace_dir| !workspace_dir.is_empty())
-        .map(PathBuf::from);
-    let list =
-        |name| workspace_dir.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
-    let private = list(PRIVATE_DIRECTORIES_LIST)?;
-    let copies = list(COPIED_FILES_LIST)?;
-    let shared = SortedSet::from_iter(hex::decode_paths(
-        &std::env::var(ALLHANDS_SHARED_PATHS).unwrap_or_default(),
-    ));
-    let tree = std::env::var_os(ALLHANDS_FILES_TREE_COPY).filter(|tree| !tree.is_empty());
-    let is_in_tree = |path: &&PathBuf| {
-        tree.as_ref().is_some_and(|tree| under_root(tree.as_ref(), path).exists())
-    };
-    let mounted = if std::env::var_os(ALLHANDS_MOUNT_HOLDER).is_some() {
-        list(MOUNTED_FILES_LIST)?
-    } else {
-        Vec::new()
-    };
-    let copied = copies.iter().filter(is_in_tree);
-    let inputs: SortedSet<_> = copied.chain(&mounted).chain(&shared).cloned().collect();
-    let has_shipped_files = !inputs.is_empty();
-    // If a path is in several lists, the later one decides its owner.
-    let owners = [
-        (list(WORKER_FILES_LIST)?, PathOwner::Worker),
-        (copies, PathOwner::Program),
-        (mounted, PathOwner::Program),
-        (private.clone(), PathOwner::Workspace),
-    ];
-    let owners =
-        owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
-    let root = workspace_dir.map(|it| it.join(WORKSPACE_ROOT));
-    let relocation_reason = std::env::var(ALLHANDS_RELOCATES).ok();
-    let folder = FolderLink::connect()?;
-    let layout = Layout {
-        root,
-        program_directory,
-        has_shipped_files,
-        inputs,
-        shared,
-        is_driver: std::env::var_os(ALLHANDS_DRIVER).is_some(),
-        runs_commands: std::env::var_os(ALLHANDS_COMMANDS).is_some(),
-        folder,
-        outputs,
-        relocation_reason,
-        bytecode_prefix: bytecode::prefix(),
-    };
+    let lists = PathLists::read()?;
+    let layout = Layout::new(program_directory, &lists)?;
+
     // The modes of new files are then those that they would have on the program's machine.
-    let umask =
-        std::env::var(ALLHANDS_UMASK).ok().and_then(|octal| u32::from_str_radix(&octal, 8).ok());
-    if let Some(umask) = umask.filter(|_| layout.root.is_some()) {
+    if let Some(umask) = surroundings().files.umask.filter(|_| layout.root.is_some()) {
         rustix::process::umask(Mode::from_raw_mode(umask & 0o077));
     }
+
     let outputs = (!layout.outputs.is_empty()).then(|| OutputTracker::new(&layout).map(Mutex::new));
     let outputs = outputs.transpose()?;
-    let stray_scanner = Mutex::new(StrayScanner::new(&layout, private));
+    let stray_scanner = Mutex::new(StrayScanner::new(&layout, lists.private.clone()));
     let lookups =
-        LookupRecorder::new(&layout, owners.collect(), program.interpreter_directories())?;
+        LookupRecorder::new(&layout, lists.into_owners(), program.interpreter_directories())?;
     let workspace = CURRENT.get_or_init(|| Workspace {
         layout,
         outputs,
@@ -218,15 +170,56 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         updates: Updates::new(),
         repairs: Repairs::new(),
     });
+
+    // These hooks use the workspace, so they come after it.
     if workspace.layout.root.is_some() && workspace.has_outputs() {
         repair::set_repairer(repair_call);
     }
     full_disk::find_directories();
+
     let with_files = workspace.layout.root.is_some() || workspace.lookups.reports_writes;
     if environment::may_observe() && !observe::start(observe_call, with_files) {
         workspace.lookups.note_unobservable(&workspace.layout, "the program is linked statically");
     }
     Ok(())
+}
+
+/// The lists in which the worker describes a workspace. They are empty without one.
+struct PathLists {
+    private: Vec<PathBuf>,
+    of_worker: Vec<PathBuf>,
+    copied: Vec<PathBuf>,
+    mounted: Vec<PathBuf>,
+}
+
+impl PathLists {
+    fn read() -> io::Result<Self> {
+        let list = |name| match &placement().workspace {
+            Some(directory) => read_paths(&directory.join(name)),
+            None => Ok(Vec::new()),
+        };
+        let is_mounted = placement().mount_holder.is_some();
+
+        Ok(Self {
+            private: list(PRIVATE_DIRECTORIES_LIST)?,
+            of_worker: list(WORKER_FILES_LIST)?,
+            copied: list(COPIED_FILES_LIST)?,
+            mounted: if is_mounted { list(MOUNTED_FILES_LIST)? } else { Vec::new() },
+        })
+    }
+
+    /// If a path is in several lists, the later one decides its owner.
+    fn into_owners<Owners: FromIterator<(PathBuf, PathOwner)>>(self) -> Owners {
+        let lists = [
+            (self.of_worker, PathOwner::Worker),
+            (self.copied, PathOwner::Program),
+            (self.mounted, PathOwner::Program),
+            (self.private, PathOwner::Workspace),
+        ];
+        let with_owner =
+            |(paths, owner): (Vec<_>, _)| paths.into_iter().map(move |path| (path, owner));
+        lists.into_iter().flat_map(with_owner).collect()
+    }
 }
 
 fn read_paths(file: &Path) -> io::Result<Vec<PathBuf>> {
@@ -383,6 +376,31 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
 }
 
 impl Layout {
+    fn new(program_directory: PathBuf, lists: &PathLists) -> io::Result<Self> {
+        let files = &surroundings().files;
+        let shared = SortedSet::from_iter(PathBytes::to_paths(&files.shared));
+
+        // The worker also lists its copies of the program's environment, which are no inputs.
+        let tree = placement().trees.files.copy.as_deref();
+        let is_named = |path: &&PathBuf| tree.is_some_and(|tree| under_root(tree, path).exists());
+        let copied = lists.copied.iter().filter(is_named);
+        let inputs: SortedSet<_> = copied.chain(&lists.mounted).chain(&shared).cloned().collect();
+
+        Ok(Self {
+            root: placement().workspace.as_ref().map(|directory| directory.join(WORKSPACE_ROOT)),
+            program_directory,
+            has_shipped_files: !inputs.is_empty(),
+            inputs,
+            shared,
+            outputs: PathBytes::to_paths(&files.outputs),
+            folder: FolderLink::connect()?,
+            relocation_reason: placement().relocation_reason.clone(),
+            bytecode_prefix: bytecode::prefix(),
+            is_driver: process::startup().options.is_driver,
+            runs_commands: surroundings().runs_commands,
+        })
+    }
+
     fn is_output(&self, path: &Path) -> bool {
         self.outputs.iter().any(|output| path.starts_with(output))
     }
@@ -438,11 +456,10 @@ impl Workspace {
         self.layout.folder.is_some()
     }
 
-    /// Shows the program's folder as it was when the call with the variables `env` was made.
-    pub(crate) fn show_folder(&self, env: &[(String, String)]) -> Result<VersionGuard, Cause> {
+    /// Shows the program's folder as it was when the call with these `surroundings` was made.
+    pub(crate) fn show_folder(&self, surroundings: &Surroundings) -> Result<VersionGuard, Cause> {
         let layout = &self.layout;
-        let stamp = env.iter().rfind(|(name, _)| name == ALLHANDS_FILES_TREE);
-        let version = stamp.and_then(|(_, stamp)| folder::version_of(stamp));
+        let version = folder::version_of(surroundings);
         let Some((link, version)) = layout.folder.as_ref().zip(version) else {
             return Ok(VersionGuard::default());
         };
@@ -503,11 +520,15 @@ impl Workspace {
     }
 
     /// Starts to track the files of a task. `task` is the id of its first run.
-    pub(crate) fn begin_task(&self, task: TaskId, sources: FileSources, env: &[(String, String)]) {
+    pub(crate) fn begin_task(
+        &self,
+        task: TaskId,
+        sources: FileSources,
+        surroundings: &Surroundings,
+    ) {
         if let Some(outputs) = &self.outputs {
-            let time = env.iter().rfind(|(name, _)| name == ALLHANDS_FOLDER_TIME);
-            let time = time.and_then(|(_, it)| it.parse().ok());
-            let time = time.map(|it| SystemTime::UNIX_EPOCH + Duration::from_nanos(it));
+            let changed_at = surroundings.files.changed_at_ns.map(Duration::from_nanos);
+            let time = changed_at.map(|since| SystemTime::UNIX_EPOCH + since);
             self.updates.clear();
             outputs.lock().inheritance = Some(Inheritance::new(&self.layout, task, sources, time));
         }

@@ -10,15 +10,16 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_agent::SpawnParams;
-use allhands_common::options::variables::Variables;
+use allhands_common::options::Placement;
+use allhands_common::options::process::{self, Startup};
+use allhands_common::path::PathBytes;
 use allhands_common::wire::measurement::PathMode;
+use allhands_os::env_snapshot::SnapshotId;
+use allhands_os::executor_mark::Mark;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{account, env_snapshot, open_files, view};
 use allhands_store::scratch::Directory;
-use allhands_variables::{
-    ALLHANDS_EXECUTOR, ALLHANDS_EXECUTOR_CACHE, ALLHANDS_EXECUTOR_STORE, ALLHANDS_START_SECONDS,
-    ALLHANDS_VIEW,
-};
+use allhands_variables::ALLHANDS_START_SECONDS;
 
 use super::{PoolConfig, gpus};
 use crate::directories;
@@ -48,16 +49,16 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &SpawnParams) -> Duration {
-    let seconds =
-        spawn.options.env_value(ALLHANDS_START_SECONDS).and_then(|it| it.parse::<u16>().ok());
+    let setting = spawn.options.surroundings.variable(ALLHANDS_START_SECONDS);
+    let seconds = setting.and_then(|text| text.parse::<u16>().ok());
     seconds.map_or(START_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
 }
 
-/// The value of [`ALLHANDS_EXECUTOR`] for the executor that is to connect to `socket`.
-fn socket_variable_value(socket: &Path) -> OsString {
-    let mut announced = OsString::from(format!("{}:", std::process::id()));
-    announced.push(socket);
-    announced
+/// The variables in which one executor may differ from another.
+pub(super) fn own_variables(startup: Startup, workspace: &Workspace) -> process::Environment {
+    let mut variables = process::environment(startup.into_variables());
+    variables.extend(workspace.home().map(|home| ("HOME".into(), home.into())));
+    variables
 }
 
 /// How programs are started.
@@ -123,6 +124,8 @@ pub struct DaemonLaunch {
     pub programs_dir: PathBuf,
     /// The executable whose hidden subcommand is [`helper::executor_helper`].
     pub helper: PathBuf,
+    /// The path of the worker's own executable, for tasks.
+    pub executable: Option<PathBuf>,
     /// The Unix users that tasks run as, if the worker is root.
     pub users: Users,
     /// Whether the files of programs keep their original paths. See
@@ -138,12 +141,32 @@ pub struct DaemonLaunch {
 }
 
 impl PoolConfig {
-    /// Builds the command for an executor that connects to `socket`. Without `tmpdir`, the executor
-    /// uses this process's temporary directory.
+    /// What the executor of `spawn` is told at its start.
+    pub(super) fn startup(&self, spawn: &SpawnParams, workspace: &Workspace) -> Startup {
+        let mut placement = workspace.placement().clone();
+        placement.store = Some(PathBytes::new(self.blobs.dir()));
+        placement.open_files_max = open_files::original_limit();
+
+        match &self.launch {
+            Launch::Embedded(own) => {
+                placement.is_embedded = true;
+                placement.cache = own.cache.as_ref().map(PathBytes::new);
+            }
+            Launch::Daemon(daemon) => {
+                let path = daemon.variables.iter().find(|(name, _)| name == "PATH");
+                placement.worker_path = path.map(|(_, value)| PathBytes::new(value));
+                placement.worker_command = daemon.executable.as_ref().map(PathBytes::new);
+            }
+        }
+        Startup { options: spawn.options.clone(), placement }
+    }
+
+    /// Builds the command for an executor that connects to `socket`, and gets the `variables` of
+    /// [`own_variables`]. Without `tmpdir`, the executor uses this process's temporary directory.
     pub(super) fn command(
         &self,
         spawn: &SpawnParams,
-        workspace: &Workspace,
+        variables: &process::Environment,
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> io::Result<Command> {
@@ -157,19 +180,19 @@ impl PoolConfig {
                 }
                 match &own.environment {
                     Environment::Inherited => {
-                        is_restored =
-                            env_snapshot::apply_to_command(&spawn.options.env, &mut command);
+                        is_restored = spawn.options.surroundings.snapshot.is_some_and(|number| {
+                            env_snapshot::apply_to_command(SnapshotId(number), &mut command)
+                        });
                     }
                     Environment::Cleared(variables) => {
                         command.env_clear().envs(variables.iter().cloned());
                     }
                 }
-                command.envs(own.cache.iter().map(|cache| (ALLHANDS_EXECUTOR_CACHE, cache)));
                 command
             }
             Launch::Daemon(daemon) => daemon.command(spawn, tmpdir)?,
         };
-        open_files::pass_original_limit(&mut command);
+
         let cpus = spawn.cpus.max(1).to_string();
         for variable in THREAD_VARIABLES {
             // A setting for the whole program or worker takes precedence.
@@ -182,15 +205,14 @@ impl PoolConfig {
                 command.env(variable, &cpus);
             }
         }
+
         command
             .envs(gpus::restricting_variables(&spawn.gpus))
             // Only the worker may notify systemd.
             .env_remove("NOTIFY_SOCKET")
             .envs(tmpdir.map(|tmpdir| ("TMPDIR", tmpdir)))
-            .envs(Variables::from(spawn.options.clone()))
-            .envs(workspace.variables().iter().cloned())
-            .env(ALLHANDS_EXECUTOR, socket_variable_value(socket))
-            .env(ALLHANDS_EXECUTOR_STORE, self.blobs.dir())
+            .envs(variables)
+            .envs([Mark::new(std::process::id(), socket).into_variable()])
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -228,11 +250,15 @@ impl DaemonLaunch {
         let probe = || {
             let _removed_on_drop = self.probe_directory(&directory)?;
             workspace::write_identity_mounts(&directory)?;
+            let view = Some(PathBytes::new(&directory));
+            let placement = Placement { view, ..Placement::default() };
+            let startup = Startup { placement, ..Startup::default() };
+
             let mut command = Command::new(&self.helper);
             command
                 .arg(helper::SUBCOMMAND)
                 .env_clear()
-                .env(ALLHANDS_VIEW, &directory)
+                .envs(process::environment(startup.into_variables()))
                 .current_dir("/");
             if let Some(user) = self.users.least_privileged() {
                 account::run_as(&mut command, user);

@@ -11,12 +11,11 @@ use std::time::{Duration, Instant};
 
 use allhands_agent::{JobClient, SpawnParams};
 use allhands_common::net::random;
-use allhands_common::options::environment::DETACHED_SUFFIX;
 use allhands_common::wire::direct::PrintedOutput;
 use allhands_common::wire::note::{
     HISTORY_COPY, LINE_BYTES_MAX, Level, Line, NOTES_MAX, Note, PRINTED_FIELD, TaskMessage,
 };
-use allhands_variables::{ALLHANDS_ECHO, ALLHANDS_SESSION};
+use allhands_variables::ALLHANDS_ECHO;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::io::{Errno, ioctl_fionread};
@@ -52,13 +51,13 @@ impl Route {
         forwarder: Option<&Rc<OutputForwarder>>,
     ) -> Option<Self> {
         let is_own = forwarder.is_some_and(|forwarder| forwarder.links().is_none());
-        let session = spawn.options.env_value(ALLHANDS_SESSION);
-        let is_wanted =
-            spawn.options.env_value(ALLHANDS_ECHO).is_some_and(|it| !matches!(it, "" | "0"));
+        let session = spawn.options.surroundings.session;
+        let echo = spawn.options.surroundings.variable(ALLHANDS_ECHO);
+        let is_wanted = echo.is_some_and(|value| !matches!(value, "" | "0"));
         (is_own || is_wanted).then(|| Self {
             forwarder: forwarder.filter(|_| is_own || session.is_some()).cloned(),
             owner: spawn.owner.clone(),
-            is_detached: session.is_some_and(|session| session.ends_with(DETACHED_SUFFIX)),
+            is_detached: session.is_some_and(|session| session.is_detached),
         })
     }
 }

@@ -14,7 +14,6 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{self, StartedTaskRef, ToExecutor};
 use allhands_os::cell::CellError;
-use allhands_variables::ALLHANDS_COMMANDS;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
@@ -123,7 +122,7 @@ impl ExecutorHandle {
             once_blocked: RefCell::default(),
             lent_files: LentFiles::default(),
             stack_file: Mutex::default(),
-            is_muted: spawn.options.env_value(ALLHANDS_COMMANDS).is_some().into(),
+            is_muted: spawn.options.surroundings.runs_commands.into(),
             has_history,
             is_driver: spawn.options.is_driver,
             last_sequence: Cell::default(),
@@ -168,7 +167,7 @@ impl ExecutorHandle {
                 idempotent: batch_data.spec.policy.idempotent,
                 context: batch_data.context.clone(),
                 keeps_outcomes: batch_data.keeps_outcomes,
-                env: options.into(),
+                options,
                 is_recorded: self.has_history && batch_data.spec.policy.records_attempts,
             }));
         }

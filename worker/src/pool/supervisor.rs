@@ -18,6 +18,7 @@ use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
 use allhands_common::net::spawn::{spawn_blocking, spawn_local};
+use allhands_common::options::process::Environment;
 use allhands_common::wire::executor::{
     FromExecutor, StartedTaskRef, ToExecutor, VERSION, write_frame,
 };
@@ -33,6 +34,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::blob_socket;
+use super::command::own_variables;
 use super::command::start_timeout;
 use super::echo::{Echo, Route};
 use super::exit::ExitWatch;
@@ -40,6 +42,7 @@ use super::handle::{ExecutorHandle, KillReason};
 use super::inbox::{Inbox, ReadStatus};
 use super::output::{self, OutputLines, Stream, Tail};
 use super::spawner::Spawner;
+use super::template::PreparedTemplate;
 use super::template::{ForkedProcess, TemplateRef, has_packages, template_params};
 use super::timeouts::{self, TimeoutCheck};
 use super::{Launch, PoolConfig, escaped, postmortem, stacks, temporary};
@@ -108,12 +111,12 @@ impl Supervisor {
     /// Supervises the executor from start to end, then reports `Died`.
     pub(super) async fn run(
         self,
-        mut spawn: SpawnParams,
+        spawn: SpawnParams,
         job_directory: io::Result<Option<Arc<Directory>>>,
     ) {
         let scratch =
             temporary::make(format!("x{}", self.handle.executor), &spawn.owner, &self.config);
-        let provided = self.provide_trees(&mut spawn).await;
+        let provided = self.provide_trees(&spawn).await;
         let kills_before = machine::out_of_memory_kills();
         let (status, was_ready, stderr_tail) = match (&scratch, &job_directory, &provided) {
             (.., None) => (None, false, String::new()),
@@ -171,7 +174,7 @@ impl Supervisor {
 
     /// Fetches the program's files that the executor needs, and a driver's credential. Returns
     /// `None` if that fails, or if the executor is stopped meanwhile.
-    async fn provide_trees(&self, spawn: &mut SpawnParams) -> Option<ProvidedFiles> {
+    async fn provide_trees(&self, spawn: &SpawnParams) -> Option<ProvidedFiles> {
         let Some(trees) = &self.trees else { return Some(ProvidedFiles::default()) };
         let ended = async {
             while !self.handle.is_killed() && self.handle.exit_deadline.get().is_none() {
@@ -179,12 +182,14 @@ impl Supervisor {
             }
         };
         let provide = async {
-            let provided = trees.provide(spawn).await?;
+            let mut provided = trees.provide(spawn).await?;
             if let Some(credentials) = self.credentials.as_ref().filter(|_| spawn.options.is_driver)
             {
-                credentials.provide(spawn).await.map_err(|error| Cause::Program {
-                    message: format!("cannot get the program's credential: {error}"),
-                })?;
+                let credential =
+                    credentials.request(spawn).await.map_err(|error| Cause::Program {
+                        message: format!("cannot get the program's credential: {error}"),
+                    })?;
+                provided.placement.credential = Some(credential);
             }
             Ok(provided)
         };
@@ -258,11 +263,13 @@ impl Supervisor {
         if !spawn.options.is_driver {
             *self.handle.stack_file.lock().await = stacks::create(socket).ok();
         }
+
+        let variables = own_variables(self.config.startup(spawn, &workspace), &workspace);
         let (child, (id, output)) =
-            match self.fork(spawn, provided, &workspace, socket, tmpdir).await {
+            match self.fork(spawn, provided, &workspace, &variables, socket, tmpdir).await {
                 Some(fork) => (None, fork),
                 None => {
-                    let command = self.config.command(spawn, &workspace, socket, tmpdir)?;
+                    let command = self.config.command(spawn, &variables, socket, tmpdir)?;
                     let mut child = self.spawner.spawn(command).await?;
                     let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
                         unreachable!("the command has pipes");
@@ -335,18 +342,28 @@ impl Supervisor {
         spawn: &SpawnParams,
         provided: &ProvidedFiles,
         workspace: &Workspace,
+        variables: &Environment,
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> Option<ForkedProcess> {
         let TemplateRef { template, .. } = self.template.as_ref().filter(|kin| kin.should_fork)?;
-        let command = async |earlier_starts: usize, mark: &Path| {
-            let prefix = format!("t{earlier_starts}-");
+        let prepare = async |left_out: &[i32], mark: &Path| {
+            let prefix = format!("t{}-", left_out.len());
             let workspace =
                 self.create_workspace(spawn, provided, &prefix, Alarm::default()).await?;
-            Ok((self.config.command(&template_params(spawn), &workspace, mark, tmpdir)?, workspace))
+
+            let spawn = template_params(spawn);
+            let mut startup = self.config.startup(&spawn, &workspace);
+            startup.placement.is_template = true;
+            startup.placement.left_out_packages = left_out.into();
+
+            let variables = own_variables(startup, &workspace);
+            let command = self.config.command(&spawn, &variables, mark, tmpdir)?;
+            Ok(PreparedTemplate { command, variables, workspace })
         };
+
         let mark = socket.with_file_name("template");
-        let ready = template.ensure_ready(&self.spawner, command, &mark);
+        let ready = template.ensure_ready(&self.spawner, prepare, &mark);
         // Another executor may hold the template for a moment, even if it is ready.
         let deadline =
             template.deadline(start_timeout(spawn)).max(Instant::now() + TEMPLATE_WAIT_MIN);
@@ -354,7 +371,7 @@ impl Supervisor {
             ready = timeout_at(deadline, ready) => ready.ok()?,
             () = self.wait_until_killed() => return None,
         }
-        let fork = template.fork(spawn, workspace, socket).await?;
+        let fork = template.fork(workspace, variables, socket).await?;
         self.handle.shares_packages.set(has_packages(spawn));
         Some(fork)
     }

@@ -1,6 +1,5 @@
 //! Forks executors from a *template*: an interpreter process that has loaded allhands' task runner,
-//! and the packages of [`ALLHANDS_TEMPLATE_IMPORTS`]. Its forks share those, and need not import
-//! them.
+//! and the packages that its program has chosen. Its forks share those, and need not import them.
 //!
 //! The template gets a socket as its standard input. Before each import, it sends the package's
 //! number as an `i32`, and then 0 when it is ready. If forks cannot share a package, it sends the
@@ -25,12 +24,10 @@ use std::time::Duration;
 use allhands_agent::SpawnParams;
 use allhands_common::id::{ExecutorId, JobId};
 use allhands_common::options::BatchOptions;
-use allhands_common::options::variables::Variables;
+use allhands_common::options::process::Environment;
+use allhands_common::options::surroundings::PythonProcess;
 use allhands_os::fd_passing;
 use allhands_os::proc::Stat;
-use allhands_variables::{
-    ALLHANDS_TEMPLATE, ALLHANDS_TEMPLATE_IMPORTS, ALLHANDS_TEMPLATE_LEFT_OUT,
-};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -50,6 +47,13 @@ const STARTS_MAX: usize = 4;
 
 /// How many templates without executors stay for each job. Each holds its packages in memory.
 const IDLE_MAX: usize = 4;
+
+/// The first bytes of the two requests.
+const FORK: u8 = b'f';
+const WAIT: u8 = b'w';
+
+/// What a template sends in place of a package's number, once it has imported them all.
+const READY: i32 = 0;
 
 /// The longest reason that a template gives.
 const REASON_BYTES_MAX: usize = 1024;
@@ -100,9 +104,18 @@ struct TemplateProcess {
     /// The socket path in the template's environment. Descendants that have not called `exec` still
     /// show this path, so they can be found and killed.
     marker_socket: PathBuf,
+    /// The variables that its forks inherit, unless they are sent others.
+    variables: Environment,
     /// The private directory through which the template sees the program's Python environment. Each
     /// fork gets a directory of its own.
     workspace: Box<Workspace>,
+}
+
+/// A template that is ready to be started.
+pub(super) struct PreparedTemplate {
+    pub(super) command: Command,
+    pub(super) variables: Environment,
+    pub(super) workspace: Workspace,
 }
 
 /// A process that a template has forked, with its standard output and error.
@@ -115,7 +128,9 @@ impl Templates {
         spawn: &SpawnParams,
         launch: &Launch,
     ) -> Option<TemplateRef> {
-        spawn.options.env_value(ALLHANDS_TEMPLATE)?;
+        if !spawn.options.surroundings.python.has_template {
+            return None;
+        }
         // An embedded executor inherits from the program, which is worth more than a quick start.
         if !has_packages(spawn) && matches!(launch, Launch::Embedded(_)) {
             return None;
@@ -140,23 +155,14 @@ impl Templates {
 }
 
 pub(super) fn has_packages(spawn: &SpawnParams) -> bool {
-    spawn.options.env_value(ALLHANDS_TEMPLATE_IMPORTS).is_some()
+    spawn.options.surroundings.python.template_imports.is_some()
 }
 
 /// Returns the start parameters that an executor shares with its template.
 pub(super) fn template_params(spawn: &SpawnParams) -> SpawnParams {
-    let list = spawn.options.env_value(ALLHANDS_TEMPLATE).unwrap_or_default();
     let mut options = BatchOptions { affinity: None, ..spawn.options.clone() };
-    options.env.retain(|(name, _)| !list.split(',').any(|own| own == name));
+    options.surroundings.python.process = PythonProcess::default();
     SpawnParams { executor: ExecutorId(0), options, ..spawn.clone() }
-}
-
-/// The variables of an executor that its template lacks.
-fn own_variables(spawn: &SpawnParams) -> Variables {
-    let of_template = Variables::from(template_params(spawn).options);
-    let mut own = Variables::from(spawn.options.clone());
-    own.retain(|variable| !of_template.contains(variable));
-    own
 }
 
 impl Template {
@@ -168,12 +174,12 @@ impl Template {
         asked_at + patience
     }
 
-    /// Starts the template unless it runs, and waits until it is ready or has failed. `command` gets
-    /// the number of earlier starts, and the template's `mark`. May be cancelled.
+    /// Starts the template unless it runs, and waits until it is ready or has failed. `prepare` gets
+    /// the packages to leave out, and the template's `mark`. May be cancelled.
     pub(super) async fn ensure_ready(
         &self,
         spawner: &Spawner,
-        command: impl AsyncFn(usize, &Path) -> io::Result<(Command, Workspace)>,
+        prepare: impl AsyncFn(&[i32], &Path) -> io::Result<PreparedTemplate>,
         mark: &Path,
     ) {
         let mut state = self.state.lock().await;
@@ -182,14 +188,14 @@ impl Template {
                 State::Unstarted(left_out) if left_out.len() < STARTS_MAX => {
                     let mark = mark.with_extension(left_out.len().to_string());
                     let start = async {
-                        let command = command(left_out.len(), &mark).await?;
-                        TemplateProcess::start(spawner, command, mark.clone(), left_out).await
+                        let prepared = prepare(left_out, &mark).await?;
+                        TemplateProcess::start(spawner, prepared, mark.clone(), left_out).await
                     };
                     *state = start.await.map_or(State::Failed, State::Running);
                 }
                 State::Running(server @ TemplateProcess { is_ready: false, .. }) => {
                     match (server.read_response().await, server.importing) {
-                        (Ok(0), _) => server.is_ready = true,
+                        (Ok(READY), _) => server.is_ready = true,
                         (Ok(package), _) => server.importing = Some(package),
                         (Err(why), Some(package)) => {
                             tracing::info!(%why, "a package stays out of the template");
@@ -207,23 +213,23 @@ impl Template {
     /// has failed.
     pub(super) async fn fork(
         &self,
-        spawn: &SpawnParams,
         workspace: &Workspace,
+        variables: &Environment,
         socket: &Path,
     ) -> Option<ForkedProcess> {
-        // A fork stays in its template's namespace, and so reaches no other mount.
-        if !matches!(&*self.state.lock().await, State::Running(it) if it.workspace.is_like(workspace))
-        {
-            return None;
-        }
+        let request = match &*self.state.lock().await {
+            // A fork stays in its template's namespace, and so reaches no other mount.
+            State::Running(server) if server.workspace.is_like(workspace) => {
+                server.fork_request(variables, socket)
+            }
+            State::Running(_) | State::Unstarted(_) | State::Failed => return None,
+        };
+
         let (out, their_out) = io::pipe().ok()?;
         let (err, their_err) = io::pipe().ok()?;
-        let mut request = [b"f", socket.as_os_str().as_bytes()].concat();
-        for (name, value) in own_variables(spawn).iter().chain(workspace.variables()) {
-            request.extend(format!("\0{name}={value}").bytes());
-        }
         let (fork, parent) =
             self.request(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
+
         // Check that the process is the template's child, because the worker will later kill it.
         let fork = Pid::from_raw(fork.max(0)).filter(|fork| parent_of(*fork) == Some(parent))?;
         Some((fork, [out.into(), err.into()]))
@@ -231,7 +237,8 @@ impl Template {
 
     /// Reaps a fork that has ended.
     pub(super) async fn reap(&self, fork: Pid) -> Option<ExitStatus> {
-        let (status, _) = self.request(format!("w{fork}").as_bytes(), &[]).await?;
+        let (status, _) =
+            self.request(&[&[WAIT], fork.to_string().as_bytes()].concat(), &[]).await?;
         Some(ExitStatus::from_raw(status))
     }
 
@@ -258,7 +265,7 @@ impl Template {
 impl TemplateProcess {
     async fn start(
         spawner: &Spawner,
-        (mut command, workspace): (Command, Workspace),
+        PreparedTemplate { mut command, variables, workspace }: PreparedTemplate,
         marker_socket: PathBuf,
         left_out: &[i32],
     ) -> io::Result<Self> {
@@ -266,13 +273,7 @@ impl TemplateProcess {
         rustix::io::ioctl_fionbio(&socket, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
-        let numbers: Vec<_> = left_out.iter().map(i32::to_string).collect();
-        command
-            .env(ALLHANDS_TEMPLATE, "serve")
-            .env(ALLHANDS_TEMPLATE_LEFT_OUT, numbers.join(" "))
-            .stdin(theirs)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
+        command.stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(Self {
             child: Some(spawner.spawn(command).await?),
             socket,
@@ -280,8 +281,22 @@ impl TemplateProcess {
             left_out: left_out.into(),
             importing: None,
             marker_socket,
+            variables,
             workspace: workspace.into(),
         })
+    }
+
+    fn fork_request(&self, variables: &Environment, socket: &Path) -> Vec<u8> {
+        let mut request = [&[FORK], socket.as_os_str().as_bytes()].concat();
+
+        // The template has changed some of its variables since its start, as an executor would. Only
+        // those that differ are sent, so that those changes stay.
+        for (name, value) in variables {
+            if self.variables.get(name) != Some(value) {
+                request.extend([b"\0", name.as_bytes(), b"=", value.as_bytes()].concat());
+            }
+        }
+        request
     }
 
     async fn read_response(&self) -> io::Result<i32> {

@@ -11,7 +11,6 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::wire::measurement::PathMode;
 use allhands_store::folder::{Entry, FolderId, split_tree_id, tree_id};
 use allhands_store::tree::stamp::{self, User};
-use allhands_variables::ALLHANDS_SHARED_PATHS;
 use tokio::sync::Mutex;
 
 use super::download::Download;
@@ -63,7 +62,8 @@ impl Trees {
         directory: Option<&ProgramDirectory>,
         stamp: &str,
     ) -> Result<Option<FolderAccess>, TreeError> {
-        let Some(directory) = directory.filter(|_| spawn.options.has_versioned_files()) else {
+        let surroundings = &spawn.options.surroundings;
+        let Some(directory) = directory.filter(|_| surroundings.has_versioned_files()) else {
             return Ok(None);
         };
         let user = self.users.for_owner(&spawn.owner)?;
@@ -83,7 +83,7 @@ impl Trees {
         let access = |way| Ok(Some(FolderAccess { folder: Arc::clone(&folder), version, way }));
         // A folder that has changed is likely to change again, and this machine's copy will not.
         let may_be_equal = version == 0
-            && spawn.options.output_paths_hex.is_none()
+            && !surroundings.has_outputs()
             && !folder.has_diverged.load(Ordering::Relaxed);
         let probed = Arc::clone(&folder);
         if may_be_equal && run_blocking(move || probed.may_exist_here(version)).await {
@@ -97,8 +97,8 @@ impl Trees {
         let is_input = |(_, entry): &(_, Entry)| {
             matches!(entry, Entry::File(_) | Entry::Directory { is_whole: true, .. })
         };
-        let has_inputs = spawn.options.env_value(ALLHANDS_SHARED_PATHS).is_some()
-            || folder.outline(version).iter().any(is_input);
+        let has_inputs =
+            !surroundings.files.shared.is_empty() || folder.outline(version).iter().any(is_input);
         let mounter = self.folders.mounter.as_ref();
         if let Some(mounter) =
             mounter.filter(|_| has_inputs && directory.path_mode == PathMode::Same)

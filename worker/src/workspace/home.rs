@@ -9,6 +9,7 @@ use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use allhands_common::options::surroundings::HomePath;
 use allhands_os::view::MOUNT_POINT_MODE;
 use allhands_store::tree::stamp::User;
 use rustix::fs::{Gid, Mode, OFlags, Uid, fchown, fstat, mkdirat, open, openat};
@@ -18,11 +19,9 @@ use super::requirements::Requirements;
 
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 
-/// Reads [the paths that the program has in its
-/// home](allhands_variables::ALLHANDS_HOME_PATHS). Returns the place of each in `home`,
-/// and its real path.
-pub(super) fn aliases(home: &Path, paths: &[PathBuf]) -> Vec<(PathBuf, PathBuf)> {
-    paths.as_chunks().0.iter().map(|[relative, real]| (home.join(relative), real.clone())).collect()
+/// Returns the place in `home` of each path that the program has in its own, and its real path.
+pub(super) fn aliases(home: &Path, paths: &[HomePath]) -> Vec<(PathBuf, PathBuf)> {
+    paths.iter().map(|path| (home.join(&path.relative), path.real.to_path_buf())).collect()
 }
 
 /// Makes the directories that are required in `home`. Where that fails, the parent is opened.

@@ -9,11 +9,11 @@ use allhands::interpreter::workspace::driver::{ChangedPath, changed_paths, is_di
 use allhands_calls::arrays::blob_socket::room_in_store;
 use allhands_calls::outputs::save::{Checkpoints, Index};
 use allhands_common::chain::chain;
+use allhands_common::options::process::placement;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::saves::{DriverOrders, ProgramEnd, Save, SaveReport};
 use allhands_os::proc;
 use allhands_store::scratch::usable_bytes;
-use allhands_variables::ALLHANDS_WORKSPACE;
 use serde::{Deserialize, Serialize};
 
 use super::copies::{CheckpointCopy, Copier, CopyRequest, Omission, OpenFiles, StoredSave};
@@ -27,8 +27,7 @@ use crate::orphans;
 /// How long workers get to free the blobs of the previous save.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
 
-/// The value of `ALLHANDS_DRIVER_SAVES`, and so a format
-/// on disk.
+/// A job stores this in its surroundings, so it is a format on disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::run) struct SaveSettings {
     pub(in crate::run) interval: Duration,
@@ -324,7 +323,6 @@ fn spare_bytes() -> u64 {
 }
 
 fn free_bytes() -> u64 {
-    let disk =
-        std::env::var_os(ALLHANDS_WORKSPACE).and_then(|path| usable_bytes(path.as_ref()).ok());
+    let disk = placement().workspace.as_deref().and_then(|path| usable_bytes(path).ok());
     room_in_store().min(disk.unwrap_or(u64::MAX))
 }

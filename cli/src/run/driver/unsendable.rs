@@ -7,12 +7,11 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use allhands_common::options::environment::WORKSPACE_ROOT;
-use allhands_os::hex;
+use allhands_common::options::placement::WORKSPACE_ROOT;
+use allhands_common::options::process::{placement, surroundings};
 use allhands_os::observe::unobserved;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use allhands_store::tree::under_root;
-use allhands_variables::{ALLHANDS_OUTPUT_PATHS, ALLHANDS_WORKSPACE};
 
 /// What the outputs have that cannot travel.
 #[derive(Debug, Default)]
@@ -25,18 +24,15 @@ pub(super) struct UnsendableFiles {
 
 /// The directory that stands for `/`, unless the program uses the user's folder itself.
 pub(super) fn workspace_root() -> Option<PathBuf> {
-    let workspace = std::env::var_os(ALLHANDS_WORKSPACE).filter(|it| !it.is_empty())?;
-    Some(Path::new(&workspace).join(WORKSPACE_ROOT))
+    Some(placement().workspace.as_ref()?.join(WORKSPACE_ROOT))
 }
 
 impl UnsendableFiles {
     pub(super) fn find() -> Self {
         let mut found = Self::default();
         if let Some(root) = workspace_root() {
-            for output in
-                hex::decode_paths(&std::env::var(ALLHANDS_OUTPUT_PATHS).unwrap_or_default())
-            {
-                unobserved(|| found.walk(&root, output));
+            for output in &surroundings().files.outputs {
+                unobserved(|| found.walk(&root, output.to_path_buf()));
             }
         }
         found

@@ -191,12 +191,12 @@ impl DataPlane {
     /// A file cannot be read, or there is no room for the blobs.
     pub fn prepare_batch_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
         // `allhands run` names the libraries of another program.
-        if trees.libraries.id_and_fingerprints.is_none() {
-            trees.libraries.id_and_fingerprints = sources::register_libraries()?;
+        if trees.libraries.stamp.is_none() {
+            trees.libraries.stamp = sources::register_libraries()?;
         }
         // Its Python programs name the environment that their job has stored, with its glibc.
-        if trees.python.id_and_fingerprints.is_some() && trees.glibc.id_and_fingerprints.is_none() {
-            trees.glibc.id_and_fingerprints = sources::register_glibc();
+        if trees.python.stamp.is_some() && trees.glibc.stamp.is_none() {
+            trees.glibc.stamp = sources::register_glibc();
         }
         if !self.session().job_kind().opens_detached() {
             return Ok(());
@@ -204,11 +204,11 @@ impl DataPlane {
         for tree in [&mut trees.python, &mut trees.files, &mut trees.libraries] {
             self.persist_tree(tree)?;
         }
-        trees.python.listing_blob.map_or(Ok(()), |_| self.persist_tree(&mut trees.glibc))
+        trees.python.listing.map_or(Ok(()), |_| self.persist_tree(&mut trees.glibc))
     }
 
     fn persist_tree(&self, tree: &mut options::Tree) -> Result<(), Error> {
-        let Some(stamp) = &tree.id_and_fingerprints else { return Ok(()) };
+        let Some(stamp) = &tree.stamp else { return Ok(()) };
         let Some(served) = stamp::tree_id(stamp).and_then(|id| self.trees.get(id)) else {
             return Ok(());
         };
@@ -218,7 +218,7 @@ impl DataPlane {
                 false => served.persist(self).map(Some),
             }
         });
-        tree.listing_blob = persisted.clone().map_err(Error::files)?;
+        tree.listing = persisted.clone().map_err(Error::files)?;
         Ok(())
     }
 }

@@ -4,10 +4,10 @@ use std::sync::{LazyLock, OnceLock};
 use std::{array, error, fmt};
 
 use allhands_calls::event::filter::{self, Inquiry};
-use allhands_calls::event::{Callsite, Entry, Event, Value};
+use allhands_calls::event::{Callsite, Entry, Event, Value, tracing_level};
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::TaskId;
-use allhands_common::wire::note::{Level, Line};
+use allhands_common::wire::note::Line;
 use allhands_os::sync::Mutex;
 use tracing::field::{self, Field, FieldSet, ValueSet};
 use tracing::level_filters::LevelFilter;
@@ -193,13 +193,7 @@ fn rebuild(callsite: &Callsite, kind: Kind) -> &'static RebuiltCallsite {
     let callsite: &Callsite = Box::leak(Box::new(callsite.clone()));
     let rebuilt: &RebuiltCallsite = Box::leak(Box::default());
     let names = Vec::from_iter(callsite.field_names.iter().map(String::as_str)).leak();
-    let level = match callsite.level {
-        Level::Error => tracing::Level::ERROR,
-        Level::Warn => tracing::Level::WARN,
-        Level::Info => tracing::Level::INFO,
-        Level::Debug => tracing::Level::DEBUG,
-        Level::Trace => tracing::Level::TRACE,
-    };
+    let level = tracing_level(callsite.level);
     rebuilt.metadata.get_or_init(|| {
         let Callsite { name, target, file, line, module_path, .. } = callsite;
         let fields = FieldSet::new(names, tracing_core::identify_callsite!(rebuilt));

@@ -10,12 +10,11 @@ use allhands_calls::outputs::placement::Placements;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{BatchId, SessionId, TaskId};
-use allhands_common::options::environment::DETACHED_SUFFIX;
+use allhands_common::options::surroundings::SessionTag;
 use allhands_common::outputs::rows_with_files;
+use allhands_common::path::PathBytes;
 use allhands_common::wire::note::{LOOKUPS_FIELD, Note, TaskMessage, WARNING_TOPIC_FIELD};
-use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
-use allhands_variables::ALLHANDS_SESSION;
 
 use super::{ActiveBatch, Shell};
 use crate::data_plane::trees::{SharedVersion, scan_time, stored_outputs};
@@ -26,14 +25,11 @@ use crate::warnings::Warnings;
 /// The loop's handle on the thread that writes outputs.
 #[derive(Debug)]
 pub(super) struct OutputWriter {
-    /// The value of the environment variable [`ALLHANDS_SESSION`], which identifies this session to
-    /// its tasks.
-    session_tag: String,
+    /// Identifies this session to its tasks.
+    session_tag: SessionTag,
     /// The channel to the writer thread, or `None` until that thread is first needed.
     commands: Option<Sender<WriterCommand>>,
     has_outputs: bool,
-    /// Whether the session's job is detached, so that another program may read its outcomes.
-    is_detached: bool,
     pipelines: Pipelines,
     placements: Placements,
     /// For each batch, how many outcome segments and ends the writer thread is still processing.
@@ -50,12 +46,10 @@ pub(super) struct OutputWriter {
 
 impl OutputWriter {
     pub(super) fn new(session: SessionId, purpose: JobKind) -> Self {
-        let end = if purpose == JobKind::Ordinary { "" } else { DETACHED_SUFFIX };
         Self {
-            session_tag: format!("{session}{end}"),
+            session_tag: SessionTag { id: session, is_detached: purpose != JobKind::Ordinary },
             commands: None,
             has_outputs: false,
-            is_detached: purpose != JobKind::Ordinary,
             pipelines: Pipelines::default(),
             placements: Placements::default(),
             pending_arrivals: HashMap::default(),
@@ -90,7 +84,7 @@ impl OutputWriter {
 }
 
 impl Shell {
-    /// Adds the session's environment variable to each batch that is about to open on a remote
+    /// Adds the session's tag to each batch that is about to open on a remote
     /// cluster, and registers the batch's output paths. Tells calls whose files they inherit.
     pub(super) fn prepare_batches(&mut self) {
         if self.blobs.data_plane().is_none() {
@@ -100,21 +94,21 @@ impl Shell {
             let pipelines = &mut self.output_writer.pipelines;
             match &mut self.events[at] {
                 Event::OpenBatch { batch, spec, keeps_outcomes, .. } => {
-                    // A resubmitted batch already has the [`ALLHANDS_SESSION`] environment
-                    // variable.
-                    if spec.options.env_value(ALLHANDS_SESSION).is_none() {
+                    // A resubmitted batch has the tag already.
+                    if spec.options.surroundings.session.is_none() {
                         let spec = Arc::make_mut(spec);
-                        spec.options.env.push((
-                            ALLHANDS_SESSION.into(),
-                            self.output_writer.session_tag.clone(),
-                        ));
+                        spec.options.surroundings.session = Some(self.output_writer.session_tag);
                         spec.isolate_tasks_if_outputs();
                     }
-                    let Some(outputs) = spec.options.output_paths_hex.clone() else { continue };
+                    if !spec.options.surroundings.has_outputs() {
+                        continue;
+                    }
+
+                    let outputs = spec.options.surroundings.files.outputs.clone();
                     pipelines.open(
                         *batch,
                         spec,
-                        *keeps_outcomes && !self.output_writer.is_detached,
+                        *keeps_outcomes && !self.output_writer.session_tag.is_detached,
                     );
                     let age = scan_time(&spec.options).map(|at| at.elapsed()).unwrap_or_default();
                     let shared = SharedVersion::of(spec).map(|it| Box::new(it) as _);
@@ -136,10 +130,10 @@ impl Shell {
         }
     }
 
-    /// Allows tasks' output files to be written to the paths that are encoded in `list`.
-    pub(super) fn allow_outputs(&mut self, list: &str) {
+    /// Allows tasks' output files to be written to these `paths`.
+    pub(super) fn allow_outputs(&mut self, paths: &[PathBytes]) {
         self.output_writer.has_outputs = true;
-        self.send_to_writer(WriterCommand::AllowPaths(hex::decode_paths(list)));
+        self.send_to_writer(WriterCommand::AllowPaths(PathBytes::to_paths(paths)));
     }
 
     /// Prepares the writer thread for the files of an imported result. An embedded cluster's
@@ -264,7 +258,7 @@ impl Shell {
             self.session.seal_open_batches();
         }
         for arrival in written {
-            if self.output_writer.has_outputs && !self.output_writer.is_detached {
+            if self.output_writer.has_outputs && !self.output_writer.session_tag.is_detached {
                 self.output_writer
                     .pipelines
                     .on_written(&arrival, |it| self.session.is_kept_batch(it));

@@ -6,7 +6,6 @@ use allhands_common::caching::CacheKey;
 use allhands_common::sorted::SortedMap;
 use allhands_executor as executor;
 use allhands_session::data_plane::trees::{Check, NamedPaths, resolved};
-use allhands_variables::ALLHANDS_GIVEN;
 
 use super::{EncodeArguments, argument_error};
 use crate::function::entry::Entry;
@@ -20,7 +19,7 @@ pub(crate) struct InputsDigest(blake3::Hash);
 
 /// In a task, the digest that it inherits from its caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
-    executor::tasks::call_variable(ALLHANDS_GIVEN)?.parse().ok().map(InputsDigest)
+    executor::tasks::inputs_digest().map(|bytes| InputsDigest(bytes.into()))
 }
 
 impl InputsDigest {
@@ -62,9 +61,9 @@ impl InputsDigest {
         TASKS.iter().any(|task| task.caching.is_some())
     }
 
-    /// The environment variable that passes this digest on to calls made by tasks.
-    pub(crate) fn env_variable(&self) -> (String, String) {
-        (ALLHANDS_GIVEN.to_owned(), self.0.to_string())
+    /// The form in which a batch passes this digest on to the calls that its tasks make.
+    pub(crate) const fn to_bytes(self) -> [u8; 32] {
+        *self.0.as_bytes()
     }
 
     pub(super) fn mix_into(&self, key: CacheKey) -> CacheKey {

@@ -121,7 +121,7 @@ fn call_without_options_has_the_default_policy() {
 fn speculate_reaches_the_batch_of_a_submitted_call() {
     for speculate in [false, true] {
         let call = delayed(add)(1, 2).speculate(speculate).call;
-        let spec = call.batch_spec(call.function_name().unwrap(), Vec::new());
+        let spec = call.batch_spec(call.function_name().unwrap(), Default::default());
         assert_eq!(spec.options.speculates, speculate);
         assert_eq!(spec.policy, Policy::default());
     }

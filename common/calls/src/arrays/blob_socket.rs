@@ -17,6 +17,7 @@ use std::thread;
 use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
+use allhands_common::options::process;
 use allhands_common::wire::executor::{
     BLOB_REQUEST_BYTES_MAX, BlobReply, BlobRequest, RELEASE_MAPPED_BLOBS, StartedTaskRef,
     WRITERS_MAX,
@@ -25,7 +26,6 @@ use allhands_os::fd_passing;
 use allhands_os::own_threads;
 use allhands_store::map::FileRange;
 use allhands_store::pieces::PiecesWriter;
-use allhands_variables::ALLHANDS_EXECUTOR_STORE;
 use rustix::fs::{
     FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags, fallocate, fcntl_add_seals, memfd_create,
 };
@@ -278,7 +278,7 @@ impl BlobStream {
 /// only the worker can free space.
 fn write_store_file(pieces: &[&[u8]]) -> Option<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    let store = std::env::var_os(ALLHANDS_EXECUTOR_STORE)?;
+    let store = process::placement().store.as_deref()?;
     let mut file = File::from(rustix::fs::open(store, flags, Mode::RUSR).ok()?);
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let stat = file.metadata().ok()?;

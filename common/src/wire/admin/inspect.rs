@@ -9,10 +9,10 @@ use alloc::vec::Vec;
 
 use super::Demand;
 use crate::id::{BatchId, JobId, WorkerId};
+use crate::named_fields::named_fields;
 use crate::resources::Resources;
 use crate::trust::Expiry;
 use crate::wire::measurement::{FileMode, PathMode};
-use crate::wire::named_fields::named_fields;
 
 named_fields! {
     /// Selects what the leader puts into its [`InspectResponse`].

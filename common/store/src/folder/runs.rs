@@ -24,9 +24,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
 use allhands_common::codec;
+use allhands_common::hex;
 use allhands_common::id::BlobId;
 use allhands_common::sorted::{SortedMap, SortedSet};
-use allhands_os::hex;
 use allhands_os::sync::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -4,14 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use allhands_os::variables;
-use allhands_variables::ALLHANDS_DRIVER_CHECKPOINTS;
+use allhands_common::options::process::run_context;
 
 /// Walks meet only resolved paths. A checkpoint that is a link is listed beside its target.
 static CHECKPOINTS: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
-    let list = variables::at_start(ALLHANDS_DRIVER_CHECKPOINTS).unwrap_or_default();
-    let named = std::env::split_paths(&list).filter(|path| path.is_absolute());
-    named.flat_map(|path| [resolve(&path, 0), resolve(&path, 1)]).flatten().collect()
+    let named = run_context().checkpoints.iter().filter(|path| path.is_absolute());
+    named.flat_map(|path| [resolve(path, 0), resolve(path, 1)]).flatten().collect()
 });
 
 /// Resolves the links in the part of `path` that exists, except in its last `kept` components.

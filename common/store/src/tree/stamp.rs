@@ -1,4 +1,4 @@
-//! A *stamp* is a string, passed in an environment variable, that identifies a tree (a set of a
+//! A *stamp* is a string in the options of a batch that identifies a tree (a set of a
 //! program's files) and the inodes of its roots. With the stamp, a worker can tell at once whether
 //! it sees the same files as the program.
 //!

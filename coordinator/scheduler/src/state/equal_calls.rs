@@ -14,12 +14,10 @@ use alloc::vec::Vec;
 use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::FORWARD_CHAIN_MAX;
-use allhands_common::options::BatchOptions;
-use allhands_common::options::environment::INCIDENTAL;
+use allhands_common::options::released::surroundings_digest;
 use allhands_common::policy::{BatchSpec, EqualCalls};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, MERGED, Segment, SegmentBuilder, split_argument_tag};
-use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -74,21 +72,6 @@ impl CallKey {
     }
 }
 
-/// A digest of what a call depends on besides its arguments. The initializer is a variable too.
-fn settings_digest(options: &BatchOptions) -> blake3::Hash {
-    // The calls of a task list the same variables in another order than those of its program.
-    let mut variables: SortedMap<&str, &str> =
-        options.env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    variables.retain(|name, _| !INCIDENTAL.contains(name));
-    let paths = [&options.trees.files.id_and_fingerprints, &options.output_paths_hex];
-    let paths = paths.map(|text| text.as_deref().unwrap_or_default());
-    let mut hasher = blake3::Hasher::new();
-    for text in variables.into_iter().flat_map(<[&str; 2]>::from).chain(paths) {
-        hasher.update(text.as_bytes()).update(&[0]);
-    }
-    hasher.finalize()
-}
-
 impl State {
     /// Merges the new tasks in `range` with equal calls, if the policy asks for it.
     pub(super) fn merge_equal_calls(
@@ -107,7 +90,10 @@ impl State {
         let job = batch_state.job;
         let Some(how) = &spec.policy.equal_calls else { return };
         let Ok(segment) = Segment::parse(arguments) else { return };
-        let settings = self.features.settings_in_call_keys.then(|| settings_digest(&spec.options));
+        let settings = self
+            .features
+            .settings_in_call_keys
+            .then(|| surroundings_digest(&spec.options.surroundings));
         for index in range.start..range.end {
             let task = TaskId { batch, index };
             let Some(key) =

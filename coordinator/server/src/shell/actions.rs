@@ -3,6 +3,7 @@
 use allhands_common::chain::chain;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
+use allhands_common::hex;
 use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::range::TaskRange;
@@ -155,13 +156,13 @@ impl Shell {
 
     /// Tells a client that attaches to `job` where the tasks of that job may write.
     fn send_job_outputs(&self, session: SessionId, job: JobId) {
-        let output_paths = self
-            .state
-            .batches_of(job)
-            .filter_map(|(_, it)| it.spec.options.output_paths_hex.as_ref());
-        let output_paths: SortedSet<&String> = output_paths.collect();
+        let batches = self.state.batches_of(job).map(|(_, batch)| batch);
+        let lists = batches.map(|batch| &batch.spec.options.surroundings.files.outputs);
+        let output_paths: SortedSet<_> = lists.filter(|paths| !paths.is_empty()).collect();
         if !output_paths.is_empty() {
-            let outputs = ToClient::JobOutputs(output_paths.into_iter().cloned().collect());
+            let outputs = ToClient::JobOutputs(
+                output_paths.into_iter().map(|paths| hex::encode_paths(paths)).collect(),
+            );
             self.links.send_to_session(session, outputs);
         }
     }

@@ -8,7 +8,6 @@ use allhands_common::wire::driver::COMMAND_BYTES_MAX;
 use allhands_common::wire::history::without_middle;
 use allhands_common::wire::printout::Printout;
 use allhands_scheduler::{Batch, Driver};
-use allhands_variables::ALLHANDS_DRIVER_COMMAND;
 
 use super::Shell;
 
@@ -41,7 +40,8 @@ impl Shell {
             let (driver, job) = (self.state.driver(id)?, self.state.jobs.get(&id)?);
             is_visible(&job.owner).then_some(())?;
             let batch = self.state.batches.get(&driver.batch);
-            let command = batch.and_then(|it| it.spec.options.env_value(ALLHANDS_DRIVER_COMMAND));
+            let command =
+                batch.and_then(|batch| batch.spec.options.surroundings.driver.command.as_deref());
             let command = command.filter(|_| job.owner == requester);
             let supervision = self.state.supervision(id);
             let end = supervision.and_then(|it| it.end.as_ref());

@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::chain::chain;
 use allhands_common::failure::{Cause, Failed};
+use allhands_common::hex;
 use allhands_common::id::{JobId, SessionId, TaskId, WorkerId};
 use allhands_common::net::join::JoinRefusal;
 use allhands_common::net::validity::{IDENTITY_VALID_DAYS, Validity};
@@ -18,7 +19,6 @@ use allhands_common::wire::driver::{
 use allhands_common::wire::saves::ProgramPage;
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Command, Driver, DriverChange, Explanation, TaskEnd};
-use allhands_variables::ALLHANDS_DRIVER_COLLECTION;
 use tokio::sync::oneshot;
 
 use super::Shell;
@@ -283,16 +283,18 @@ impl Shell {
                 break;
             }
         }
-        let options = self.state.batches.get(&driver.batch).map(|batch| &batch.spec.options);
+        let batch = self.state.batches.get(&driver.batch);
+        let surroundings = batch.map(|batch| &batch.spec.options.surroundings);
+        let outputs = surroundings.filter(|surroundings| surroundings.has_outputs());
         Ok(OutputPage {
             first,
             printouts,
             end: output.end(),
             phase: self.phase_of(driver),
-            output_paths_hex: options.and_then(|it| it.output_paths_hex.clone()),
-            collection: options
-                .and_then(|it| it.env_value(ALLHANDS_DRIVER_COLLECTION))
-                .map(Into::into),
+            output_paths_hex: outputs
+                .map(|surroundings| hex::encode_paths(&surroundings.files.outputs)),
+            collection: surroundings
+                .and_then(|surroundings| surroundings.driver.collection.clone()),
         })
     }
 

@@ -28,7 +28,10 @@ fn reports(task_ms: u64, keeps_outcomes: bool) -> Vec<Vec<(u32, u32)>> {
         job: JobId(0),
         owner: "ann".into(),
         program: program(),
-        spec: spec_with(Policy::default(), |it| it.env.push(("JOB".into(), "0".into()))).into(),
+        spec: spec_with(Policy::default(), |options| {
+            options.surroundings.variables.push(("JOB".into(), "0".into()))
+        })
+        .into(),
         context: Bytes::new().into(),
         keeps_outcomes,
     };

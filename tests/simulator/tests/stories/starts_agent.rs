@@ -92,7 +92,10 @@ impl Machine {
             job: JobId(job.into()),
             owner: if job == OF_BOB { "bob" } else { "ann" }.into(),
             program: program(),
-            spec: spec_with(policy, |it| it.env.push(("JOB".into(), job.to_string()))).into(),
+            spec: spec_with(policy, |options| {
+                options.surroundings.variables.push(("JOB".into(), job.to_string()))
+            })
+            .into(),
             context: Bytes::new().into(),
             keeps_outcomes: false,
         };

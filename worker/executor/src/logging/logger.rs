@@ -13,7 +13,7 @@ pub(super) struct ForwardingLogger;
 impl Log for ForwardingLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.level() <= log::max_level()
-            && filter::is_target_wanted(metadata.target(), level_of(metadata))
+            && filter::is_target_wanted(metadata.target(), level_of(metadata.level()))
     }
 
     fn log(&self, record: &Record<'_>) {
@@ -24,7 +24,7 @@ impl Log for ForwardingLogger {
             file: record.file().map(Into::into),
             line: record.line(),
             module_path: record.module_path().map(Into::into),
-            ..Callsite::of_target(record.target(), level_of(record.metadata()))
+            ..Callsite::of_target(record.target(), level_of(record.metadata().level()))
         };
         let mut pairs = Pairs(Entry { callsite, values: Vec::new() });
         // A source that fails loses its further pairs, but the message is still worth sending.
@@ -37,8 +37,8 @@ impl Log for ForwardingLogger {
     }
 }
 
-fn level_of(metadata: &Metadata<'_>) -> Level {
-    match metadata.level() {
+pub(super) const fn level_of(level: log::Level) -> Level {
+    match level {
         log::Level::Error => Level::Error,
         log::Level::Warn => Level::Warn,
         log::Level::Info => Level::Info,

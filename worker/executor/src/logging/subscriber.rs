@@ -153,17 +153,21 @@ pub(super) fn describe(metadata: &Metadata<'_>) -> Callsite {
     Callsite {
         name: metadata.name().into(),
         target: metadata.target().into(),
-        level: match *metadata.level() {
-            tracing::Level::ERROR => Level::Error,
-            tracing::Level::WARN => Level::Warn,
-            tracing::Level::INFO => Level::Info,
-            tracing::Level::DEBUG => Level::Debug,
-            tracing::Level::TRACE => Level::Trace,
-        },
+        level: level_of(*metadata.level()),
         file: metadata.file().map(Into::into),
         line: metadata.line(),
         module_path: metadata.module_path().map(Into::into),
         field_names: metadata.fields().iter().map(|field| field.name().into()).collect(),
+    }
+}
+
+pub(super) const fn level_of(level: tracing::Level) -> Level {
+    match level {
+        tracing::Level::ERROR => Level::Error,
+        tracing::Level::WARN => Level::Warn,
+        tracing::Level::INFO => Level::Info,
+        tracing::Level::DEBUG => Level::Debug,
+        tracing::Level::TRACE => Level::Trace,
     }
 }
 

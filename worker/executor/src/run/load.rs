@@ -14,6 +14,7 @@ use allhands_common::failure::Cause;
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::lineage::first_run_of;
+use allhands_common::options::{BatchOptions, process};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, Segment,
@@ -24,9 +25,6 @@ use allhands_common::wire::executor::{self, FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
 use allhands_os::sync::Mutex;
 use allhands_store::spool;
-use allhands_variables::{
-    ALLHANDS_EXECUTOR_CACHE, ALLHANDS_FIRST_RUN, ALLHANDS_INITIALIZER, ALLHANDS_OUTPUT_PATHS,
-};
 use bytes::Bytes;
 
 use super::call::{self, AttemptIdentity, Completion, Functions};
@@ -64,14 +62,14 @@ pub(super) struct Batch {
     idempotent: bool,
     keeps_outcomes: bool,
     records_history: bool,
-    env: Vec<(String, String)>,
+    options: BatchOptions,
     spool: Option<Mutex<spool::Writer>>,
 }
 
 impl Batch {
     pub(super) fn new(common: executor::BatchData) -> Self {
-        let cache = std::env::var_os(ALLHANDS_EXECUTOR_CACHE).filter(|_| !common.keeps_outcomes);
-        let spool = cache.and_then(|cache| spool::Writer::for_batch(cache.as_ref(), common.batch));
+        let cache = process::placement().cache.as_deref().filter(|_| !common.keeps_outcomes);
+        let spool = cache.and_then(|cache| spool::Writer::for_batch(cache, common.batch));
         Self {
             spool: spool.map(Mutex::new),
             id: common.batch,
@@ -82,7 +80,7 @@ impl Batch {
             idempotent: common.idempotent,
             keeps_outcomes: common.keeps_outcomes,
             records_history: common.is_recorded,
-            env: common.env,
+            options: common.options,
         }
     }
 
@@ -156,7 +154,7 @@ impl Load {
         let mut segments = Vec::with_capacity(load.segments.len());
         let mut end = 0;
         let mut file_sources = HashMap::default();
-        let has_outputs = batch.env.iter().any(|(name, _)| name == ALLHANDS_OUTPUT_PATHS);
+        let has_outputs = batch.options.surroundings.has_outputs();
         for segment in load.segments {
             let mut segment = Segment::parse(segment.bytes).map_err(io::Error::other)?;
             let start = end;
@@ -203,8 +201,7 @@ impl Load {
 
     /// The id that the task at `place` had when it first ran. It differs only in a rerun.
     pub(super) fn first_run(&self, place: u32) -> TaskId {
-        let start = self.env().iter().rfind(|(name, _)| name == ALLHANDS_FIRST_RUN);
-        first_run_of(self.task(place), start.and_then(|(_, task)| task.parse().ok()))
+        first_run_of(self.task(place), self.options().first_run)
     }
 
     /// Information about earlier tries of the task at `place`; usually `None`.
@@ -245,9 +242,9 @@ impl Load {
         self.batch.timeout_ms
     }
 
-    /// The environment of its batch.
-    pub(super) fn env(&self) -> &[(String, String)] {
-        &self.batch.env
+    /// The options of its batch, which the calls of its tasks inherit.
+    pub(super) fn options(&self) -> &BatchOptions {
+        &self.batch.options
     }
 
     /// The readable description of a task that ended with `tag`: see
@@ -369,7 +366,7 @@ impl Load {
             let with_outputs = workspace.filter(|it| it.has_outputs());
             if let Some(workspace) = with_outputs {
                 let sources = self.file_sources.get(&index).cloned().unwrap_or_default();
-                workspace.begin_task(self.first_run(index), sources, self.env());
+                workspace.begin_task(self.first_run(index), sources, &self.options().surroundings);
             }
             let unprepared = if is_prepared { None } else { self.prepare(current, executor) };
             is_prepared = unprepared.is_none();
@@ -541,7 +538,9 @@ impl Load {
     /// the cause if that fails.
     fn prepare(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
         if let Some(workspace) = workspace::current().filter(|it| it.has_versions()) {
-            match current.run_without_timeout(executor, || workspace.show_folder(self.env())) {
+            match current.run_without_timeout(executor, || {
+                workspace.show_folder(&self.options().surroundings)
+            }) {
                 Ok(guard) => _ = self.folder_version.set(guard),
                 Err(cause) => return Some(Box::new(cause)),
             }
@@ -561,12 +560,10 @@ impl Load {
         current: &CurrentTask,
         executor: &Arc<Executor>,
     ) -> Option<Box<Cause>> {
-        let failed = self.env().iter().rfind(|(name, _)| name == ALLHANDS_INITIALIZER).and_then(
-            |(_, value)| {
-                current
-                    .run_without_timeout(executor, || initializer::run(value, self.batch.id).err())
-            },
-        );
+        let failed = self.options().surroundings.initializer.as_ref().and_then(|initializer| {
+            let run = || initializer::run(initializer, self.batch.id).err();
+            current.run_without_timeout(executor, run)
+        });
         last_error::set_should_format(self.should_format_errors());
         if failed.is_none() {
             logging::install_subscriber();

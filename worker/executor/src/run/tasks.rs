@@ -211,11 +211,11 @@ impl CurrentTask {
     }
 }
 
-/// A variable of the call for which this thread acts. That of the process may be another call's.
-pub fn call_variable(name: &str) -> Option<String> {
+/// The inputs' digest of the call for which this thread acts. That of the process may be another
+/// call's.
+pub fn inputs_digest() -> Option<[u8; 32]> {
     let task = TaskHandle::of_thread().ok()?;
-    let env = task.seat.active_load.load.env();
-    env.iter().rfind(|(other, _)| other == name).map(|(_, value)| value.clone())
+    task.seat.active_load.load.options().surroundings.inputs_digest
 }
 
 impl TaskHandle {

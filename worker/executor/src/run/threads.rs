@@ -16,7 +16,6 @@ use std::thread::{self, JoinHandle, ThreadId};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
-use allhands_common::wire::executor::LOG_FILTER_VERSION;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef, ToExecutor};
 use allhands_common::wire::log_filter::FilterQuestion;
 use allhands_os::cell::Cell;
@@ -79,7 +78,6 @@ pub(super) struct Executor {
     /// Whether a task has the process to itself. While it is blocked, further loads are given back.
     is_exclusive: bool,
     worker: WorkerId,
-    worker_version: u16,
 }
 
 /// The reading end of the socket, and the batches received through it.
@@ -117,7 +115,7 @@ pub(crate) fn run_on_this_thread(link: Link, worker: Pid) -> io::Result<()> {
 }
 
 fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
-    let Link { reader, writer, cell, worker, worker_version, lanes, is_exclusive } = link;
+    let Link { reader, writer, cell, worker, lanes, is_exclusive } = link;
     panics::install();
     let executor = Arc::new(Executor {
         cell,
@@ -139,7 +137,6 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
         has_several_lanes: lanes > 1,
         is_exclusive: is_exclusive && lanes == 1,
         worker,
-        worker_version,
     });
     tasks::set_executor(&executor);
     if executor.has_several_lanes {
@@ -318,9 +315,7 @@ impl Executor {
 
     /// Sends `question` to the program. Returns `false` if no answer can come.
     pub(super) fn ask_program(self: &Arc<Self>, question: FilterQuestion) -> bool {
-        let can_ask = self.worker_version >= LOG_FILTER_VERSION
-            && !self.notes.is_inherited()
-            && self.start_reader().is_ok();
+        let can_ask = !self.notes.is_inherited() && self.start_reader().is_ok();
         if can_ask {
             self.outcomes.send_message(FromExecutor::FilterQuestion(question));
         }

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use allhands_calls::outputs::change::file_clock;
+use allhands_common::options::process::placement;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::{Attributes, Item};
 use allhands_store::attributes;
 use allhands_store::tree::under_root;
-use allhands_variables::ALLHANDS_FILES_TREE_COPY;
 
 use super::folder::{self, FolderEntry, to_path};
 use super::{Layout, bytecode};
@@ -203,8 +203,8 @@ impl Baseline {
 
     /// A module that was added later has no master copy.
     fn local_master_copy(&self, path: &Path) -> Option<PathBuf> {
-        let tree = std::env::var_os(ALLHANDS_FILES_TREE_COPY).filter(|it| !it.is_empty());
-        let in_tree = || Some(under_root(tree?.as_ref(), path));
+        let tree = placement().trees.files.copy.as_deref();
+        let in_tree = || Some(under_root(tree?, path));
         self.master_copies.get(path).cloned().or_else(in_tree).filter(|it| it.exists())
     }
 

@@ -12,15 +12,14 @@ use std::sync::Arc;
 
 use allhands_common::codec;
 use allhands_common::failure::Cause;
+use allhands_common::options::Surroundings;
+use allhands_common::options::process::{placement, surroundings};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::folder::{Attributes, FullReply, Item, Request};
 use allhands_os::sync::Mutex;
 use allhands_store::folder::split_tree_id;
 use allhands_store::scratch;
 use allhands_store::tree::{stamp, under_root};
-use allhands_variables::{
-    ALLHANDS_FILES_TREE, ALLHANDS_FOLDER_ATTRIBUTES, ALLHANDS_FOLDER_SOCKET, ALLHANDS_MOUNT_HOLDER,
-};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::geteuid;
 
@@ -51,24 +50,22 @@ struct Shown {
     unapplied: SortedMap<PathBuf, FolderEntry>,
 }
 
-/// The version of the folder that the value of [`ALLHANDS_FILES_TREE`] names.
-pub(super) fn version_of(stamp: &str) -> Option<u32> {
+/// The version of the folder that a call sees.
+pub(super) fn version_of(surroundings: &Surroundings) -> Option<u32> {
+    let stamp = surroundings.trees.files.stamp.as_ref()?;
     Some(split_tree_id(stamp::tree_id(stamp)?).1)
 }
 
 impl FolderLink {
     /// Returns `None` if the worker starts a new process for each version.
     pub(super) fn connect() -> io::Result<Option<Self>> {
-        let socket = std::env::var_os(ALLHANDS_FOLDER_SOCKET);
-        let version = std::env::var(ALLHANDS_FILES_TREE).ok().and_then(|stamp| version_of(&stamp));
+        let socket = placement().folder_socket.as_deref();
+        let version = version_of(surroundings());
         let Some((socket, version)) = socket.zip(version) else { return Ok(None) };
-        // Such a worker has the same version of the executor's messages, so it was not refused.
-        if std::env::var_os(ALLHANDS_FOLDER_ATTRIBUTES).is_none() {
-            return Err(io::Error::other("the worker has a release before 0.1.4: upgrade it"));
-        }
+
         let link = Self {
             socket: UnixStream::connect(socket)?.into(),
-            is_mounted: std::env::var_os(ALLHANDS_MOUNT_HOLDER).is_some(),
+            is_mounted: placement().mount_holder.is_some(),
             shown: Shown { version, guard: Arc::default(), unapplied: SortedMap::new() }.into(),
             changes: Mutex::default(),
         };

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code_file};
 use allhands_common::id::BatchId;
+use allhands_common::options::process::{placement, surroundings};
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
@@ -21,9 +22,6 @@ use allhands_os::sync::Mutex;
 use allhands_os::view::MOUNT_POINT_MODE;
 use allhands_os::{file_system, loaded, variables};
 use allhands_store::tree::{is_system_path, stamp, under_root};
-use allhands_variables::{
-    ALLHANDS_DIRECTORY_STAMP, ALLHANDS_LIBRARY_PATH, ALLHANDS_PYTHON_TREE_ROOT,
-};
 use rustix::fs::Access;
 
 use super::budget::LookupBudget;
@@ -444,8 +442,8 @@ fn is_relocated(
     layout: &Layout,
     ResolvedPath { worker_path, program_path, .. }: ResolvedPath<'_>,
 ) -> bool {
-    let of_python = std::env::var_os(ALLHANDS_PYTHON_TREE_ROOT).filter(|root| !root.is_empty());
-    let mut roots = layout.root.iter().cloned().chain(of_python.map(PathBuf::from));
+    let of_python = placement().trees.python.root();
+    let mut roots = layout.root.iter().cloned().chain(of_python.map(|root| root.to_path_buf()));
     // The roots also contain links to the worker's own files, which do not count as moved.
     let is_other = |root: PathBuf| {
         under_root(&root, program_path)
@@ -512,7 +510,7 @@ fn is_mount_point(directory: &Path) -> bool {
 /// Whether this worker or the program has an output on a network file system.
 fn has_outputs_on_network(layout: &Layout) -> bool {
     let is_program_on_network =
-        std::env::var(ALLHANDS_DIRECTORY_STAMP).is_ok_and(|it| stamp::is_on_network(&it));
+        surroundings().directory_stamp.as_deref().is_some_and(stamp::is_on_network);
     let mut directories = layout.outputs.iter().flat_map(|it| it.ancestors());
     directories.any(|it| is_program_on_network || file_system::is_shared(it))
 }
@@ -520,9 +518,9 @@ fn has_outputs_on_network(layout: &Layout) -> bool {
 /// The paths on the program's library path that precede the file that the task has loaded. On the
 /// program's machine, the loader might have used one of those.
 fn skipped_library_paths(name: &Path) -> Vec<PathBuf> {
-    let directories = std::env::var_os(ALLHANDS_LIBRARY_PATH).unwrap_or_default();
+    let directories = surroundings().library_path.as_deref().unwrap_or_default();
     let loaded = loaded::libraries();
-    let paths = std::env::split_paths(&directories).map(|directory| directory.join(name));
+    let paths = std::env::split_paths(directories).map(|directory| directory.join(name));
     let paths = paths.filter(|path| path.is_absolute() && !is_system_path(path));
     paths.take_while(|path| !loaded.contains(path)).collect()
 }

@@ -9,12 +9,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use allhands_calls::lookups::{Kind, Lookup};
 use allhands_common::hash_map::HashSet;
+use allhands_common::options::process::placement;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::loaded;
 use allhands_store::tree::under_root;
-use allhands_variables::{
-    ALLHANDS_LIBRARIES_TREE_ERROR, ALLHANDS_LIBRARIES_TREE_ROOT, ALLHANDS_PYTHON_TREE_ROOT,
-};
 
 use super::{CACHE_DIRECTORIES, Layout, TaskEnd, Warning};
 
@@ -225,7 +223,7 @@ impl StrayScanner {
     /// too.
     fn check_libraries(&mut self, layout: &Layout, warnings: &mut Vec<Warning>) {
         if self.last_scan.is_none()
-            && let Ok(cause) = std::env::var(ALLHANDS_LIBRARIES_TREE_ERROR)
+            && let Some(cause) = &placement().trees.libraries.error
         {
             let text =
                 format!("tasks use the worker's own shared libraries, not the program's: {cause}");
@@ -236,10 +234,10 @@ impl StrayScanner {
         let new = all
             .get(std::mem::replace(&mut self.libraries_checked, all.len())..)
             .unwrap_or_default();
-        let roots = [ALLHANDS_PYTHON_TREE_ROOT, ALLHANDS_LIBRARIES_TREE_ROOT].map(std::env::var_os);
-        for root in roots.into_iter().flatten().filter(|root| !root.is_empty()) {
+        let roots = [placement().trees.python.root(), placement().trees.libraries.root()];
+        for root in roots.into_iter().flatten() {
             let is_other = |path: &&PathBuf| {
-                let copy = fs::read(under_root(root.as_ref(), path));
+                let copy = fs::read(under_root(root, path));
                 copy.is_ok_and(|copy| fs::read(path).is_ok_and(|own| own != copy))
             };
             warnings.extend(new.iter().find(is_other).map(|path| {

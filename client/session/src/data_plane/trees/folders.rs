@@ -16,22 +16,21 @@ use allhands_common::caching::RUN_PREFIX;
 use allhands_common::limit::CLIENT_LEASE_MS;
 use allhands_common::net::host_port::run_logs_directory;
 use allhands_common::net::random;
-use allhands_common::options::BatchOptions;
+use allhands_common::options::surroundings::{FolderEpoch, HomePath};
+use allhands_common::options::{BatchOptions, Surroundings};
+use allhands_common::path::PathBytes;
 use allhands_common::policy::BatchSpec;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_originals::finish_interrupted_in;
+use allhands_os::proc;
 use allhands_os::sync::{Mutex, MutexGuard};
-use allhands_os::{hex, proc};
 use allhands_store::folder::inventory::Inventory;
 use allhands_store::folder::runs::{self, RunLog};
 use allhands_store::folder::{
     Check, Contents, Entry, FolderId, Roots, Tracker, split_tree_id, tree_id,
 };
 use allhands_store::tree::{self, Kind, Selection, scan, stamp};
-use allhands_variables::{
-    ALLHANDS_CACHE, ALLHANDS_FOLDER_EPOCH, ALLHANDS_FOLDER_TIME, ALLHANDS_HOME_PATHS,
-    ALLHANDS_REMOVALS, ALLHANDS_SHARED_PATHS, ALLHANDS_UMASK,
-};
+use allhands_variables::ALLHANDS_CACHE;
 
 use super::late_files::LateFileWarning;
 use crate::notice::notice;
@@ -169,14 +168,15 @@ impl NamedPaths {
         stored_outputs().extend(outputs);
     }
 
-    /// Takes a snapshot of the paths, and names it in the options of a batch for a remote cluster.
+    /// Takes a snapshot of the paths, and names it in the surroundings of a batch for a remote cluster.
     ///
     /// # Errors
     /// A file or directory cannot be read, or a path cannot be an output.
-    pub fn add_to(&self, options: &mut BatchOptions, check: Check) -> Result<(), Error> {
+    pub fn add_to(&self, surroundings: &mut Surroundings, check: Check) -> Result<(), Error> {
         if self.is_empty() {
             return Ok(());
         }
+
         let outputs = resolved(&self.writable())?;
         let folder = self.roots(&outputs).and_then(Folder::for_roots).map_err(to_error)?;
         let mut tracker = folder.tracker();
@@ -184,32 +184,25 @@ impl NamedPaths {
         let started_at = Instant::now();
         let version = tracker.update(check).map_err(to_error)?;
         folder.scan_times().insert(version, started_at);
-        let epoch = format!("{} {}", hex::encode(&folder.id), tracker.epoch());
-        options.env.push((ALLHANDS_FOLDER_EPOCH.into(), epoch));
-        let time = tracker.change_time(version).filter(|_| !self.shared.is_empty());
-        options
-            .env
-            .extend(time.map(|time| (ALLHANDS_FOLDER_TIME.into(), time.as_nanos().to_string())));
+
         // A worker that sees these paths needs no copy.
         let inputs = folder.roots.inputs.iter().filter(|(path, _)| Path::new(path).exists());
         let roots = inputs.cloned().chain(folder.roots.output_directories()).collect();
         let stamp =
             stamp::for_tree(tree_id(folder.id, version), &Selection { roots, library_path: None });
-        options.trees.files.id_and_fingerprints = Some(stamp);
+        surroundings.trees.files.stamp = Some(stamp);
+
+        let files = &mut surroundings.files;
+        files.epoch = Some(FolderEpoch { folder: folder.id, number: tracker.epoch() });
+        files.in_home = self.in_home();
         if !outputs.is_empty() {
-            options.output_paths_hex = Some(hex::encode_paths(&outputs));
-            options.env.push((ALLHANDS_REMOVALS.into(), poll_removal_count().to_string()));
-            options
-                .env
-                .extend(proc::umask().map(|umask| (ALLHANDS_UMASK.into(), format!("{umask:o}"))));
+            files.outputs = PathBytes::from_paths(&outputs);
+            files.removal_count = Some(poll_removal_count());
+            files.umask = proc::umask();
         }
-        for (name, paths) in [
-            (ALLHANDS_SHARED_PATHS, &outputs[self.outputs.len()..]),
-            (ALLHANDS_HOME_PATHS, &self.in_home()),
-        ] {
-            options
-                .env
-                .extend((!paths.is_empty()).then(|| (name.into(), hex::encode_paths(paths))));
+        if !self.shared.is_empty() {
+            files.shared = PathBytes::from_paths(&outputs[self.outputs.len()..]);
+            files.changed_at_ns = tracker.change_time(version).map(|time| time.as_nanos() as u64);
         }
         Ok(())
     }
@@ -292,24 +285,21 @@ impl NamedPaths {
         Ok(roots)
     }
 
-    /// The value of [`ALLHANDS_HOME_PATHS`]. It leaves out a project in the home, whose files tasks
+    /// The named paths in the home. They leave out a project in the home, whose files tasks
     /// reach from the working directory.
-    fn in_home(&self) -> Vec<PathBuf> {
+    fn in_home(&self) -> Vec<HomePath> {
         let Some((home, here)) = std::env::home_dir().zip(std::env::current_dir().ok()) else {
             return Vec::new();
         };
         let pair = |path: &PathBuf| {
             let relative = path.strip_prefix(&home).ok().filter(|it| *it != "" && is_plain(it))?;
             let real = path.canonicalize().ok()?;
-            (!real.starts_with(&here) || home.starts_with(&here)).then(|| [relative.into(), real])
+            (!real.starts_with(&here) || home.starts_with(&here)).then(|| HomePath {
+                relative: PathBytes::new(relative),
+                real: PathBytes::new(real),
+            })
         };
-        self.files
-            .iter()
-            .chain(&self.shared)
-            .filter_map(pair)
-            .take(HOME_PATHS_MAX)
-            .flatten()
-            .collect()
+        self.files.iter().chain(&self.shared).filter_map(pair).take(HOME_PATHS_MAX).collect()
     }
 }
 
@@ -320,7 +310,7 @@ pub(crate) fn scan_time(options: &BatchOptions) -> Option<Instant> {
 }
 
 pub(super) fn version_of(options: &BatchOptions) -> Option<(Arc<Folder>, u32)> {
-    let stamp = options.trees.files.id_and_fingerprints.as_ref()?;
+    let stamp = options.surroundings.trees.files.stamp.as_ref()?;
     let (folder, version) = split_tree_id(stamp::tree_id(stamp)?);
     Some((Folder::get(folder)?, version))
 }
@@ -336,8 +326,12 @@ pub(crate) struct SharedVersion {
 
 impl SharedVersion {
     pub(crate) fn of(spec: &BatchSpec) -> Option<Self> {
-        let shared =
-            SortedSet::from_iter(hex::decode_paths(spec.options.env_value(ALLHANDS_SHARED_PATHS)?));
+        let shared = &spec.options.surroundings.files.shared;
+        if shared.is_empty() {
+            return None;
+        }
+
+        let shared = SortedSet::from_iter(PathBytes::to_paths(shared));
         let (folder, version) = version_of(&spec.options)?;
         // The keys of Rust's calls and of named runs cover the folder.
         let caching = spec.policy.caching.as_ref().filter(|_| SCRIPT.get().is_some());

@@ -298,6 +298,7 @@ fn config(
             platform: platform::of_this_machine(),
         },
         launch: Launch::Daemon(DaemonLaunch {
+            executable: None,
             programs_dir: dir.join("programs"),
             helper: "/proc/self/exe".into(),
             users: allhands_worker::users::Users::Single(None),

@@ -81,13 +81,12 @@ fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         is_rerun: _,
         first_run: _,
         is_driver: _,
-        env: _,
+        surroundings: _,
         isolation: _,
         affinity: _,
         cache_step: _,
         supports_many_threads: _,
-        trees: _,
-        output_paths_hex: _,
+        unknown: _,
     } = options;
     *idempotent
         && !speculates

@@ -101,12 +101,11 @@ fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         first_run: _,
         is_driver: _,
         affinity,
-        env: _,
+        surroundings: _,
         isolation: _,
         cache_step: _,
         supports_many_threads: _,
-        trees: _,
-        output_paths_hex: _,
+        unknown: _,
     } = options;
     *idempotent
         && *prefer == Prefer::Processes

@@ -11,7 +11,6 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
-use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{FromExecutor, SubmittedBatch};
 
 use super::{TaskCallError, with_task};
@@ -121,11 +120,14 @@ fn submit_for(
         Some(round) => *blake3::keyed_hash(&own, &round.to_le_bytes()).as_bytes(),
         None => own,
     };
-    let own = Variables::from(called.spec.options.clone());
-    let is_set = |name: &String| own.iter().any(|(other, _)| other == name);
-    let theirs =
-        load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
-    called.spec.options.extend(theirs.cloned());
+
+    let options = &mut called.spec.options;
+    let has_own_initializer = options.surroundings.initializer.is_some();
+    options.inherit(load.options());
+    if initializer::is_running() && !has_own_initializer {
+        options.surroundings.initializer = None;
+    }
+
     let workspace = workspace::current();
     let written =
         workspace.map_or(Ok(None), |it| it.hand_over(parent, &mut called, executor.is_native));

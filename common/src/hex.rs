@@ -1,8 +1,9 @@
-//! Hex encoding, to pass arbitrary bytes in a batch's environment variables, which must be UTF-8.
+//! Bytes as hexadecimal text.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use crate::path::PathBytes;
 
 /// Encodes each byte as two hexadecimal digits.
 pub fn encode(bytes: &[u8]) -> String {
@@ -16,16 +17,16 @@ pub fn decode(digits: &str) -> Option<Vec<u8>> {
     (0..digits.len()).step_by(2).map(byte).collect()
 }
 
-/// Encodes a list of paths, separated by zero bytes.
-pub fn encode_paths(paths: &[PathBuf]) -> String {
-    encode(&paths.iter().map(|path| path.as_os_str().as_bytes()).collect::<Vec<_>>().join(&0))
+/// Encodes a list of paths, separated by zero bytes, for the messages that have it as text.
+pub fn encode_paths(paths: &[PathBytes]) -> String {
+    encode(&paths.iter().map(PathBytes::as_bytes).collect::<Vec<_>>().join(&0))
 }
 
 /// Reverses [`encode_paths`]. Returns an empty list if the digits are invalid.
-pub fn decode_paths(digits: &str) -> Vec<PathBuf> {
+pub fn decode_paths(digits: &str) -> Vec<PathBytes> {
     let bytes = decode(digits).unwrap_or_default();
     let paths = bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty());
-    paths.map(|path| OsStr::from_bytes(path).into()).collect()
+    paths.map(PathBytes::from_bytes).collect()
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Brings a program's command line to its executors on other machines.
 //!
 //! Workers of all releases start the program without arguments. The executor finds the arguments in
-//! an environment variable, and re-executes itself with them. Environment variables are sent again
+//! its surroundings, and re-executes itself with them. Surroundings are sent again
 //! with every batch, so a command line above 1 KiB is appended to the executable file instead.
 
 use std::ffi::{OsStr, OsString};
@@ -12,14 +12,14 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::OnceLock;
 
-use allhands_variables::ALLHANDS_COMMAND_LINE;
+use allhands_common::options::process;
+use allhands_common::options::surroundings::CommandLine;
+use allhands_os::proc::OWN_EXECUTABLE;
+use bytes::Bytes;
 
-use crate::hex;
-use crate::proc::OWN_EXECUTABLE;
-
-/// The largest command line that is sent in the environment variable. A coordinator stores about
+/// The largest command line that is sent with each batch. A coordinator stores about
 /// this much anyway for each call that a task submits.
-const VARIABLE_BYTES_MAX: usize = 1 << 10;
+const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// The program's name and arguments, separated by zero bytes.
 static COMMAND_LINE: OnceLock<Vec<u8>> = OnceLock::new();
@@ -33,38 +33,40 @@ pub fn set(arguments: &[OsString]) {
     });
 }
 
-/// The command line, if it is too large for the environment variable and must be appended to the
+/// The command line, if it is too large for a batch and must be appended to the
 /// executable that workers get.
 pub fn executable_trailer() -> Option<&'static [u8]> {
-    COMMAND_LINE.get().map(Vec::as_slice).filter(|line| line.len() > VARIABLE_BYTES_MAX)
+    COMMAND_LINE.get().map(Vec::as_slice).filter(|line| line.len() > INLINE_BYTES_MAX)
 }
 
-/// The name and value of the environment variable that carries the command line to executors.
-pub fn environment_variable() -> Option<(&'static str, String)> {
-    let value = match executable_trailer() {
-        Some(line) => format!("@{}", line.len()),
-        None => hex::encode(COMMAND_LINE.get()?),
-    };
-    Some((ALLHANDS_COMMAND_LINE, value))
+/// What tells executors the command line.
+pub fn describe() -> Option<CommandLine> {
+    Some(match executable_trailer() {
+        Some(line) => CommandLine::Appended { bytes: line.len() as u32 },
+        None => CommandLine::Inline(Bytes::from_static(COMMAND_LINE.get()?)),
+    })
 }
 
-/// Re-executes this executor with its program's command line, if the environment carries one.
+/// Re-executes this executor with its program's command line, if its surroundings have one.
 ///
 /// # Errors
 /// The command line cannot be read, or the program cannot be started with it.
 pub fn reexec_if_needed() -> io::Result<()> {
-    let Ok(value) = std::env::var(ALLHANDS_COMMAND_LINE) else { return Ok(()) };
-    let line = match value.strip_prefix('@') {
-        Some(bytes) => read_executable_trailer(bytes.parse().map_err(io::Error::other)?)?,
-        None => hex::decode(&value).ok_or(io::ErrorKind::InvalidData)?,
+    let line = match &process::surroundings().command_line {
+        None => return Ok(()),
+        Some(CommandLine::Inline(line)) => line.to_vec(),
+        Some(CommandLine::Appended { bytes }) => read_executable_trailer(*bytes)?,
     };
+
     let mut words = line.split(|byte| *byte == 0).map(OsStr::from_bytes);
-    let name = words.next().unwrap_or_default();
-    Err(Command::new(OWN_EXECUTABLE)
-        .arg0(name)
-        .args(words)
-        .env_remove(ALLHANDS_COMMAND_LINE)
-        .exec())
+    let mut command = Command::new(OWN_EXECUTABLE);
+    command.arg0(words.next().unwrap_or_default()).args(words);
+
+    // Otherwise the program would execute itself for ever.
+    process::pass_on_changed(&mut command, |startup| {
+        startup.options.surroundings.command_line = None;
+    });
+    Err(command.exec())
 }
 
 fn read_executable_trailer(bytes: u32) -> io::Result<Vec<u8>> {
