@@ -1,12 +1,13 @@
-//! Clients: turns their requests into proposals, and closes sessions whose lease has expired.
+//! The leader's table of clients: what is still to be sent to each, and when its lease expires. The
+//! module `messages` handles their requests.
 
 pub(super) mod deliver;
 pub(super) mod detached;
+pub(super) mod messages;
 mod parked;
 
 use alloc::collections::VecDeque;
-use alloc::string::{String, ToString};
-use alloc::sync::Arc;
+use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::time::Duration;
@@ -14,18 +15,15 @@ use core::time::Duration;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, RequestId, SessionId, Term, WorkerId};
 use allhands_common::limit::UNCOMMITTED_SUBMIT_BYTES_MAX;
-use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
-use allhands_common::wire::client::{CommittedTasks, FromClient, ToClient};
-use allhands_common::wire::driver;
-use allhands_common::wire::resident::FromReader;
+use allhands_common::wire::client::{CommittedTasks, ToClient};
 
 use super::timers::{SilenceCheck, Timers};
 use super::view::messages::MessageBudget;
-use super::{Config, Dispatcher, Timer, cancellation_error};
+use super::{Config, Timer};
 use crate::state::Batch;
-use crate::{Action, Command, Requester, State};
+use crate::{Action, Command, State};
 use deliver::Delivery;
 
 /// The clients, with the outcomes and notices that are still to be sent to each.
@@ -360,307 +358,10 @@ impl Clients {
     }
 }
 
-impl Dispatcher {
-    pub(super) fn handle_client_message(
-        &mut self,
-        now: Instant,
-        state: &State,
-        session: SessionId,
-        owner: String,
-        message: FromClient,
-        out: &mut Vec<Action>,
-    ) {
-        if let Some((_, parked_owner)) = state.parked_job(session) {
-            return match parked_owner == owner {
-                true => self.clients.on_parked_message(session, &message, out),
-                false => self.clients.send_session_expired(session, out),
-            };
-        }
-        if let FromClient::Attach { low_water_mark, batches: resumed_batches, .. } = message {
-            let client = ClientEntry {
-                is_attached: true,
-                was_attached: true,
-                resumed_batches,
-                lowest_open_request: low_water_mark,
-                ..ClientEntry::unattached(now)
-            };
-            return self.attach(state, session, owner, client, out);
-        }
-        let Some(client) = self.clients.by_session.get_mut(&session) else {
-            // The state has the session if this very step resumes it.
-            if !state.sessions.contains_key(&session) {
-                self.clients.send_session_expired(session, out);
-            }
-            return;
-        };
-        if !client.is_attached {
-            return;
-        }
-        client.last_seen = now;
-        let is_own_batch = |batch: &BatchId| {
-            let its_job = state.batches.get(batch).and_then(|batch| state.job_of(batch));
-            its_job.is_none_or(|job| job.session == session)
-        };
-        let command = match message {
-            FromClient::Attach { .. }
-            | FromClient::Heartbeat
-            | FromClient::Program(_)
-            | FromClient::WantWorker
-            | FromClient::Reader(FromReader::WantAddress(_))
-            | FromClient::Tree(..)
-            | FromClient::FilterAnswer(..)
-            | FromClient::Arguments(..)
-            | FromClient::WantRelay { .. }
-            | FromClient::ExpectedTasks(_)
-            | FromClient::Exit(_)
-            | FromClient::OfferCompression { .. }
-            | FromClient::ProgramPiece { .. } => return,
-            FromClient::OpenJob { request, program, name, detached_retention_ms } => {
-                let low_water_mark = client.lowest_open_request;
-                Command::OpenJob {
-                    session,
-                    request,
-                    low_water_mark,
-                    program,
-                    name,
-                    detached_retention_ms,
-                }
-            }
-            FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
-            FromClient::Read(batches) => {
-                return self.clients.start_delivery(state, session, batches, out);
-            }
-            FromClient::PollJob(job) => return self.send_job_summary(state, session, job, out),
-            FromClient::CancelJob { job, reason } => {
-                if state.jobs.get(&job).is_none_or(|job_state| job_state.session != session) {
-                    return;
-                }
-                Command::StopJob { job, remaining_failure: cancellation_error(reason) }
-            }
-            FromClient::CancelGroup { group } => {
-                let jobs = state.jobs.iter().filter(|(_, job_state)| job_state.session == session);
-                for (job, _) in jobs {
-                    let failed = cancellation_error("the task's group was cancelled".into());
-                    let job = *job;
-                    let group = group.clone();
-                    out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
-                }
-                return;
-            }
-            FromClient::OpenBatch {
-                batch,
-                sequence,
-                call_sequence,
-                job,
-                mut spec,
-                context,
-                tasks,
-                segment,
-                sealed,
-                keeps_outcomes,
-                dependencies,
-            } => {
-                if let Some(reason) = refusal_reason(&spec) {
-                    self.blobs.chunk_needs.forget(batch);
-                    let refused = ToClient::Refused { batch: Some(batch), request: None, reason };
-                    return self.clients.send(session, refused, out);
-                }
-                // A driver holds no slot, since its calls may need all of them.
-                if spec.options.is_driver && state.features().drivers {
-                    Arc::make_mut(&mut spec).policy.resources.cpus = 0;
-                }
-                Command::OpenBatch {
-                    session,
-                    batch,
-                    sequence,
-                    call_number: call_sequence,
-                    job,
-                    spec,
-                    context,
-                    tasks,
-                    segment,
-                    sealed,
-                    keeps_outcomes,
-                    dependencies,
-                }
-            }
-            FromClient::Append { batch, first_task, tasks, segment, dependencies }
-                if is_own_batch(&batch) =>
-            {
-                Command::Append { batch, first: first_task, tasks, segment, dependencies }
-            }
-            FromClient::Seal { batch, tasks } if is_own_batch(&batch) => {
-                Command::Seal { batch, tasks }
-            }
-            FromClient::Acknowledge(mut batches) => {
-                batches.retain(|(batch, _)| is_own_batch(batch));
-                for (batch, segments) in &batches {
-                    self.clients.on_consumed(state, *batch, *segments, out);
-                }
-                if batches.is_empty() {
-                    return;
-                }
-                Command::Acknowledge(batches)
-            }
-            FromClient::Cancel { batch, reason } if is_own_batch(&batch) => {
-                Command::Stop { batch, remaining_failure: cancellation_error(reason) }
-            }
-            FromClient::Fetched { batch, tasks } if is_own_batch(&batch) => {
-                return self.on_results_fetched(state, batch, tasks);
-            }
-            FromClient::CancelTasks { batch, range } if is_own_batch(&batch) => {
-                let failed = cancellation_error("the caller no longer needs the result".into());
-                Command::CancelTasks { batch, range, failed }
-            }
-            FromClient::Dropped { batch, tasks }
-                if is_own_batch(&batch) && state.features().resident_values =>
-            {
-                Command::DropValues { batch, tasks }
-            }
-            FromClient::Reader(FromReader::Want(ids)) => {
-                return self.values.on_values_requested(
-                    state,
-                    (Requester::Session(session), Some(&owner)),
-                    ids,
-                    out,
-                );
-            }
-            FromClient::Append { .. }
-            | FromClient::Dropped { .. }
-            | FromClient::Seal { .. }
-            | FromClient::Cancel { .. }
-            | FromClient::CancelTasks { .. }
-            | FromClient::Fetched { .. } => return,
-            FromClient::Offer { blobs } => {
-                let name = state.driver_of(session).map_or(owner, driver::holder_name);
-                return self.blob_handler().on_offers(session, &name, &blobs, out);
-            }
-            FromClient::Withdraw { blobs } => {
-                return self.blob_handler().on_offers_withdrawn(session, &blobs);
-            }
-            // The shell handles this request.
-            FromClient::QueryCache { .. } => return,
-            FromClient::Recovery(message) => {
-                return self.handle_recovery_message(now, state, session, message, out);
-            }
-            FromClient::WantBlob { blob, use_relay } => {
-                if !self.refuse_lost_blob(now, state, Requester::Session(session), blob.id, out)
-                    && !self.blob_handler().try_relay(
-                        now,
-                        Requester::Session(session),
-                        blob,
-                        use_relay,
-                        out,
-                    )
-                {
-                    self.blob_handler().on_session_wants_blob(session, blob, out);
-                }
-                return;
-            }
-            FromClient::UnwantBlob { blob } => {
-                return self.blobs.remove_session_want(session, blob);
-            }
-            FromClient::Await(of) => {
-                self.attempt_handler(now, state).recover_awaited(&of);
-                return self.graph.add_client_waits(state, session, of);
-            }
-            FromClient::Unawait(of) => return self.graph.remove_client_waits(state, session, &of),
-            FromClient::Keep { blobs, is_complete } => {
-                return self.blob_handler().add_session_claims(session, blobs, is_complete);
-            }
-            FromClient::Release { blobs } => {
-                return self.blob_handler().release_session_claims(session, &blobs);
-            }
-            FromClient::Needs { batch, first_task, needs } if is_own_batch(&batch) => {
-                return self.blobs.set_needs(state, session, batch, first_task, needs);
-            }
-            FromClient::Needs { .. } => return,
-            FromClient::Persist { job, blobs } => Command::Persist { session, job, blobs },
-            FromClient::Lease(ms) if state.leases.get(&session) == Some(&ms) => return,
-            FromClient::Lease(ms) => Command::Lease { session, ms },
-            FromClient::Detach => Command::CloseSession { session },
-        };
-        out.push(Action::Propose(command));
-    }
-
-    fn attach(
-        &mut self,
-        state: &State,
-        session: SessionId,
-        owner: String,
-        client: ClientEntry,
-        out: &mut Vec<Action>,
-    ) {
-        let session_state = state.sessions.get(&session);
-        if session_state.is_none()
-            && (!client.resumed_batches.is_empty() || client.lowest_open_request > RequestId(0))
-        {
-            return self.clients.send_session_expired(session, out);
-        }
-        if session_state.is_some_and(|session_state| session_state.owner != owner) {
-            let reason = "this session belongs to another identity".to_string();
-            let message = ToClient::Refused { batch: None, request: None, reason };
-            out.push(Action::SendToClient { session, message });
-            return;
-        }
-        let lease = self.clients.lease_of(state, &session);
-        self.timers.set(client.last_seen + lease, Timer::SessionLease(session));
-        self.clients.by_session.insert(session, client);
-        // After attaching, the client resends its blob offers, blob requests, waits for outcomes
-        // and claims.
-        self.blobs.remove_session(session);
-        self.graph.clear_client_waits(session);
-        self.blobs.unconfirm_claims(session);
-        if session_state.is_none() {
-            out.push(Action::Propose(Command::OpenSession { session, owner }));
-            return;
-        }
-        self.resend_findings(state, session, out);
-        self.clients.welcome_client(self.workers.slots(), state, session, out);
-    }
-
-    /// Handles a client's report that it has fetched the results of `tasks`.
-    fn on_results_fetched(&mut self, state: &State, batch: BatchId, tasks: Vec<TaskRange>) {
-        if !state.batches.contains_key(&batch) {
-            // The batch is gone, and its workers were already told to forget it.
-            return;
-        }
-        if let Some(active) = self.backlog.get_mut(&batch) {
-            active.unfetched_results.remove_fetched(&tasks);
-        }
-        self.workers.notify_fetched(batch, &tasks);
-        self.task_handler(state).requeue(batch);
-    }
-}
-
 /// How many tasks of a batch are committed. A stopped batch is reported as fully committed, so that
 /// its client discards the tasks that it has not sent yet.
 fn commit_progress(batch: BatchId, batch_state: &Batch) -> CommittedTasks {
     let stopped = batch_state.stop_reason().is_some();
     let tasks = if stopped { u32::MAX } else { batch_state.task_count };
     CommittedTasks { batch, tasks, sealed: batch_state.sealed || stopped }
-}
-
-/// The reason why a batch with this specification is refused, if it is.
-pub(super) fn refusal_reason(spec: &allhands_common::policy::BatchSpec) -> Option<String> {
-    let policy = &spec.policy;
-    if policy.n_jobs == 0 {
-        return Some(
-            "n_jobs is 0: give the number of tasks that may run at once, or -1 for all slots"
-                .into(),
-        );
-    }
-    if policy.batch_size == Some(0) {
-        return Some(
-            "batch_size is 0: set it to 1 or more, or leave it unset so that allhands chooses"
-                .into(),
-        );
-    }
-    if policy.resources.cpus == 0 {
-        return Some("the tasks ask for 0 cpus: ask for at least 1".into());
-    }
-    if spec.functions.is_empty() {
-        return Some("the call names no function; this is a bug in allhands".into());
-    }
-    None
 }

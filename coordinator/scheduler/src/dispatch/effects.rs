@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::caching::CacheLimits;
-use allhands_common::id::{BatchId, JobId};
+use allhands_common::id::{BatchId, JobId, RequestId, SessionId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
@@ -26,95 +26,95 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         match effect {
+            // These concern only the shell.
             Effect::StoreSegment { .. }
             | Effect::DeleteSegment { .. }
             | Effect::PublishToCache { .. }
             | Effect::ImportResults { .. }
             | Effect::DriverChanged { .. }
             | Effect::TrustChangeDecided { .. } => {}
-            Effect::ResidentValueAdded(resident) => self.values.add(&resident),
-            Effect::ValueRemoved { task, place } => {
-                self.values.on_value_removed(&mut self.workers, state, task, place);
+
+            // Workers, sessions and jobs.
+            Effect::RosterChanged { worker, present } => {
+                self.on_roster_changed(now, worker, present, out);
+                self.clients.announce_worker(state, worker, out);
             }
-            Effect::LineageChanged { task } => self.on_lineage_changed(state, task),
-            Effect::RerunOpened { task } => self.on_rerun_opened(now, state, task),
-            Effect::CallerTracked { caller } => self.request_arguments(state, caller, out),
-            Effect::RescueChanged { blob, is_kept } => {
-                self.blob_handler().on_rescue_changed(blob, is_kept);
+            Effect::SessionOpened { session } => {
+                self.clients.on_session_opened(self.workers.slots(), state, session, out);
             }
             Effect::SessionResumed { session } => {
                 self.clients.on_session_resumed(&mut self.timers, now, state, session, out);
                 self.task_handler(state).wake_waiters_of_session(session);
             }
-            Effect::BatchResumed { batch, session, tasks, arrays } => {
-                self.blob_handler()
-                    .restore_call_claims(arrays.iter().map(|blob| (Some(session), blob)));
-                self.inherit_batch(state, batch, TaskRange::new(0, tasks));
-            }
-            Effect::JobEnded(summary) => {
-                self.affinities.forget_job(summary.job);
-                self.health.forget_job(summary.job);
-                self.workers.forget_job(summary.job);
-                self.usages.forget_job(now, summary.job);
-                self.records.list_parts(state);
-            }
-            Effect::ReduceCache { selection, limits, .. } => {
-                if limits == CacheLimits::NONE {
-                    self.single_flight.close_computations(state, &selection);
-                }
-            }
-            Effect::SessionOpened { session } => {
-                self.clients.on_session_opened(self.workers.slots(), state, session, out);
-            }
-            Effect::SessionClosed { session } => {
-                self.clients.close(state, session, out);
-                self.graph.clear_client_waits(session);
-                self.timers.schedule_job_expiries(state, session);
-                if state.jobs.values().any(|job| job.session == session) {
-                    self.cancel_replaced_runs(state, out);
-                }
-                self.blobs.remove_session(session);
-                self.blob_handler().release_all_session_claims(session);
-                self.blobs.chunk_needs.forget_session(session);
-                let used = |id: &_| state.jobs.values().any(|job| job.program.id == *id);
-                self.workers.retain_programs(used);
-                self.backlog.retain_programs(used);
-            }
+            Effect::SessionClosed { session } => self.on_session_closed(state, session, out),
             Effect::JobOpened { session, request, job } => {
-                self.records.list_parts(state);
-                if let Some(opened) = state.jobs.get(&job) {
-                    self.workers.forget_refusals_of(opened.program.id);
-                    self.watch_first_start(now, job, true);
-                }
-                self.clients.send(session, ToClient::JobOpened { request, job }, out);
+                self.on_job_opened(now, state, session, request, job, out);
             }
             Effect::JobAttached { session, request, job } => {
                 self.clients.on_job_attached(state, session, request, job, out);
                 self.resend_findings(state, session, out);
             }
+            Effect::JobEnded(summary) => self.on_job_ended(now, state, summary.job),
             Effect::Refused { session, batch, request, reason } => {
-                if let Some(batch) = batch.filter(|batch| !state.batches.contains_key(batch)) {
+                // A batch that was never opened has no end at which its needs would be removed.
+                if let Some(batch) = batch
+                    && !state.batches.contains_key(&batch)
+                {
                     self.blobs.chunk_needs.forget(batch);
                 }
                 self.clients.send(session, ToClient::Refused { batch, request, reason }, out);
             }
+
+            // Batches.
             Effect::BatchOpened { batch, tasks } => {
                 self.on_batch_opened(state, batch, TaskRange::new(0, tasks), out);
             }
-            Effect::TasksAppended { batch, range } => self.on_tasks_appended(state, batch, range),
-            Effect::BatchSealed { batch } => {
-                // Tasks beyond the sealed length will never exist, so their waiters are answered.
-                let tasks =
-                    state.batches.get(&batch).map_or(0, |batch_state| batch_state.task_count);
-                self.task_handler(state).wake_waiters(batch, TaskRange::new(tasks, u32::MAX));
-                self.clients.queue_commit_notice(state, batch, 0);
-                self.task_handler(state).requeue(batch);
-                self.clients.deliver(state, batch, out);
+            Effect::ChildCallCommitted { batch, attempt, worker, is_new } => {
+                if is_new {
+                    self.task_handler(state).track_batch(batch, FULL_RANGE);
+                }
+                self.workers.queue_order(worker, Order::SubmitAcknowledged { batch, attempt });
             }
+            Effect::BatchResumed { batch, session, tasks, arrays } => {
+                let claims = arrays.iter().map(|blob| (Some(session), blob));
+                self.blob_handler().restore_call_claims(claims);
+                self.inherit_batch(state, batch, TaskRange::new(0, tasks));
+            }
+            Effect::TasksAppended { batch, range } => self.on_tasks_appended(state, batch, range),
+            Effect::BatchSealed { batch } => self.on_batch_sealed(state, batch, out),
+            // The client keeps what it has resent until it learns that the log has it.
             Effect::DuplicateSubmission { batch } => {
-                self.clients.queue_commit_notice(state, batch, 0)
+                self.clients.queue_commit_notice(state, batch, 0);
+            }
+            // The batch may have been paused for its unread results.
+            Effect::OutcomesAcknowledged { batch } => {
+                self.task_handler(state).requeue(batch);
+                self.clients.continue_delivery(state, batch, out);
+            }
+            Effect::BatchEnded { batch } => self.on_batch_ended(now, state, batch, out),
+            Effect::CallShrunk { batch, job, call_number } => {
+                // The same log entry may also have ended the job.
+                self.timers.schedule_job_expiry(state, job);
+                self.untrack_batch(now, state, batch, job, call_number);
+            }
+            Effect::BatchForgotten { batch, job, call_number } => {
+                self.on_batch_forgotten(now, state, batch, job, call_number);
+            }
+
+            // Tasks and their attempts.
+            Effect::StartCommitted { batch, attempt, worker, range } => {
+                let origin = ReportOrigin { batch, attempt, worker };
+                self.attempt_handler(now, state).on_start_committed(origin, range, out);
+            }
+            Effect::ReportCommitted { worker, attempt, batch, range } => {
+                let origin = ReportOrigin { batch, attempt, worker };
+                self.attempt_handler(now, state).on_outcomes_committed(origin, range);
+            }
+            Effect::TryCounted { batch, index } => {
+                self.attempt_handler(now, state).on_retry_applied(batch, index);
             }
             Effect::TasksEnded { batch, range } => {
+                // A copy that has lost the race would keep its slot for nothing.
                 if self.backlog.get(&batch).is_some_and(|active| active.has_speculative_copies) {
                     self.attempt_handler(now, state).on_tasks_cancelled(batch, range);
                 }
@@ -123,46 +123,30 @@ impl Dispatcher {
             Effect::TasksCancelled { batch, range } => {
                 self.attempt_handler(now, state).on_tasks_cancelled(batch, range);
             }
-            Effect::ReportCommitted { worker, attempt, batch, range } => {
-                self.attempt_handler(now, state)
-                    .on_outcomes_committed(ReportOrigin { batch, attempt, worker }, range);
-            }
             Effect::Superseded { task } => self.attempt_handler(now, state).supersede(task, out),
             Effect::ForwardFailed { task } => self.task_handler(state).on_forward_failed(task),
-            Effect::TryCounted { batch, index } => {
-                self.attempt_handler(now, state).on_retry_applied(batch, index);
+
+            // Values, and how lost ones are computed again.
+            Effect::ResidentValueAdded(resident) => self.values.add(&resident),
+            Effect::ValueRemoved { task, place } => {
+                self.values.on_value_removed(&mut self.workers, state, task, place);
             }
-            Effect::StartCommitted { batch, attempt, worker, range } => {
-                self.attempt_handler(now, state).on_start_committed(
-                    ReportOrigin { batch, attempt, worker },
-                    range,
-                    out,
-                );
-            }
-            Effect::ChildCallCommitted { batch, attempt, worker, is_new } => {
-                if is_new {
-                    self.task_handler(state).track_batch(batch, FULL_RANGE);
+            Effect::LineageChanged { task } => self.on_lineage_changed(state, task),
+            Effect::RerunOpened { task } => self.on_rerun_opened(now, state, task),
+            Effect::CallerTracked { caller } => self.request_arguments(state, caller, out),
+            Effect::ReduceCache { selection, limits, .. } => {
+                // After a clearing, no call may share a computation that has begun before it.
+                if limits == CacheLimits::NONE {
+                    self.single_flight.close_computations(state, &selection);
                 }
-                self.workers.queue_order(worker, Order::SubmitAcknowledged { batch, attempt });
             }
+
+            // Blobs.
             Effect::CalledWithArrays { holder, worker, arrays, is_new } => {
                 self.blob_handler().on_call_with_arrays(holder, worker, &arrays, is_new, out);
             }
             Effect::CallArraysReleased { holder, arrays } => {
                 self.blob_handler().release_call_claims(holder, &arrays, out);
-            }
-            Effect::BatchEnded { batch } => self.on_batch_ended(now, state, batch, out),
-            Effect::CallShrunk { batch, job, call_number } => {
-                // The same log entry may also have ended the job.
-                self.timers.schedule_job_expiry(state, job);
-                self.untrack_batch(now, state, batch, job, call_number);
-            }
-            Effect::OutcomesAcknowledged { batch } => {
-                self.task_handler(state).requeue(batch);
-                self.clients.continue_delivery(state, batch, out);
-            }
-            Effect::BatchForgotten { batch, job, call_number } => {
-                self.on_batch_forgotten(now, state, batch, job, call_number);
             }
             Effect::JobBlobsChanged { job, blobs } => {
                 self.blob_handler().update_job_claims(state, job, &blobs);
@@ -170,11 +154,57 @@ impl Dispatcher {
             Effect::PersistRequested { session, job, blobs } => {
                 self.blob_handler().on_persist_committed(state, session, job, &blobs, out);
             }
-            Effect::RosterChanged { worker, present } => {
-                self.on_roster_changed(now, worker, present, out);
-                self.clients.announce_worker(state, worker, out);
+            Effect::RescueChanged { blob, is_kept } => {
+                self.blob_handler().on_rescue_changed(blob, is_kept);
             }
         }
+    }
+
+    fn on_session_closed(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
+        self.clients.close(state, session, out);
+        self.graph.clear_client_waits(session);
+
+        // Detached jobs outlive their session. Without a client they can expire, and a later run of
+        // the same name replaces them.
+        self.timers.schedule_job_expiries(state, session);
+        if state.jobs.values().any(|job| job.session == session) {
+            self.cancel_replaced_runs(state, out);
+        }
+
+        self.blobs.remove_session(session);
+        self.blob_handler().release_all_session_claims(session);
+        self.blobs.chunk_needs.forget_session(session);
+
+        // What is known of programs would otherwise grow with each build that ever ran.
+        let is_used = |program: &_| state.jobs.values().any(|job| job.program.id == *program);
+        self.workers.retain_programs(is_used);
+        self.backlog.retain_programs(is_used);
+    }
+
+    fn on_job_opened(
+        &mut self,
+        now: Instant,
+        state: &State,
+        session: SessionId,
+        request: RequestId,
+        job: JobId,
+        out: &mut Vec<Action>,
+    ) {
+        self.records.list_parts(state);
+        if let Some(opened) = state.jobs.get(&job) {
+            self.workers.forget_refusals_of(opened.program.id);
+            self.watch_first_start(now, job, true);
+        }
+
+        self.clients.send(session, ToClient::JobOpened { request, job }, out);
+    }
+
+    fn on_job_ended(&mut self, now: Instant, state: &State, job: JobId) {
+        self.affinities.forget_job(job);
+        self.health.forget_job(job);
+        self.workers.forget_job(job);
+        self.usages.forget_job(now, job);
+        self.records.list_parts(state);
     }
 
     fn on_batch_opened(
@@ -194,6 +224,16 @@ impl Dispatcher {
     fn on_tasks_appended(&mut self, state: &State, id: BatchId, range: TaskRange) {
         self.task_handler(state).add_tasks(id, range);
         self.clients.queue_commit_notice(state, id, argument_bytes(state, id, range));
+    }
+
+    fn on_batch_sealed(&mut self, state: &State, id: BatchId, out: &mut Vec<Action>) {
+        // Tasks beyond the sealed length will never exist, so their waiters are answered.
+        let tasks = state.batches.get(&id).map_or(0, |batch| batch.task_count);
+        self.task_handler(state).wake_waiters(id, TaskRange::new(tasks, u32::MAX));
+
+        self.clients.queue_commit_notice(state, id, 0);
+        self.task_handler(state).requeue(id);
+        self.clients.deliver(state, id, out);
     }
 
     /// Handles tasks that now have an outcome: stops tracking them, and notifies their waiters.

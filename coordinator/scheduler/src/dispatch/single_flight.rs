@@ -80,10 +80,72 @@ struct Computation {
     waiting: Vec<TaskId>,
 }
 
+/// What a task does after its key was not found in the cache.
+enum Role {
+    Computes,
+    WaitsFor(TaskId),
+}
+
+/// A [`CacheStep`] whose key was not found in the cache.
+struct MissedStep {
+    task: TaskId,
+    step: CacheStep,
+    key: CacheKey,
+}
+
+/// A task that waits for the computation of a task in another batch.
+struct CrossBatchWait {
+    waiter: TaskId,
+    computing_task: TaskId,
+}
+
 impl SingleFlight {
     /// The task that computes what `task` waits for.
     pub(super) fn computing_task_for(&self, task: TaskId) -> Option<TaskId> {
         Some(self.in_progress.get(self.waiter_keys.get(&task)?)?.computing_task)
+    }
+
+    /// Whether a computation of `key` has ended after the look-up with this number was sent.
+    fn has_ended_since(&self, key: &CacheKey, look_up: u64) -> bool {
+        self.recently_ended.get(key).is_some_and(|last_lookup| look_up <= *last_lookup)
+    }
+
+    /// Makes `task` the one that computes `key`, or a waiter of the task that already does. Only a
+    /// task that `awaits_cache` can wait.
+    fn join_computation(
+        &mut self,
+        state: &State,
+        task: TaskId,
+        key: CacheKey,
+        awaits_cache: bool,
+    ) -> Role {
+        let computation = match self.in_progress.entry(key) {
+            Entry::Occupied(occupied) => occupied.into_mut(),
+            Entry::Vacant(vacant) => {
+                vacant.insert(Computation { computing_task: task, waiting: Vec::new() });
+                self.computing_keys.insert(task, key);
+                return Role::Computes;
+            }
+        };
+        let computing_task = computation.computing_task;
+
+        // A task that an earlier leader assigned just keeps running.
+        if computing_task == task || !awaits_cache {
+            return Role::Computes;
+        }
+        // Waiting for an ancestor would deadlock.
+        if was_called_by(state, task, computing_task) {
+            return Role::Computes;
+        }
+
+        // The task may have been looked up twice.
+        if self.waiter_keys.insert(task, key).is_none() {
+            computation.waiting.push(task);
+        }
+        if computing_task.batch != task.batch {
+            self.with_cross_batch_waiters.insert(computing_task);
+        }
+        Role::WaitsFor(computing_task)
     }
 
     /// Removes the computation for a key.
@@ -284,8 +346,8 @@ impl TaskHandler<'_> {
             let rest = TaskId { batch: id, index: range.end };
             self.single_flight.open_lookups.insert(rest, (look_up, end));
         }
-        for (step, key) in self.handle_misses(response, look_up) {
-            self.run_cache_step(now, step, key, out);
+        for MissedStep { task, step, key } in self.handle_misses(response, look_up) {
+            self.run_cache_step(now, (task, step), key, out);
         }
         let SingleFlight { open_lookups, recently_ended, .. } = &mut self.single_flight;
         match open_lookups.values().map(|(look_up, _)| look_up).min() {
@@ -297,95 +359,77 @@ impl TaskHandler<'_> {
     /// Makes each task that missed the cache either compute its result or wait for another task's.
     /// Misses that are `CacheStep`s are returned instead, because their callers compute the
     /// results.
-    fn handle_misses(
-        &mut self,
-        LookupResponse { batch: id, range, keys, hits }: LookupResponse<'_>,
-        look_up: u64,
-    ) -> Vec<((TaskId, CacheStep), CacheKey)> {
+    fn handle_misses(&mut self, response: LookupResponse<'_>, look_up: u64) -> Vec<MissedStep> {
+        let LookupResponse { batch: id, range, keys, hits } = response;
         let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stop_reason().is_none())
         else {
             return Vec::new();
         };
-        let Some(active) = self.backlog.get_mut(&id) else { return Vec::new() };
-        let step = batch.spec.cache_step();
-        let mut steps = Vec::new();
+        let Some(active) = self.backlog.get(&id) else { return Vec::new() };
+        let cache_step = batch.spec.cache_step();
         // A delayed task must not make other tasks wait.
         let is_shared = batch.spec.policy.delay_ms.is_none();
-        let mut free = RangeSet::new();
-        let mut cross_batch_waiters = Vec::new();
+
+        let mut steps = Vec::new();
+        let mut to_compute = RangeSet::new();
+        let mut cross_batch_waits = Vec::new();
         for (index, key) in (range.start..range.end).zip(keys) {
             if hits.contains(index) || batch.has_ended(index) {
                 continue;
             }
-            let computing_task = TaskId { batch: id, index };
+            let task = TaskId { batch: id, index };
             let awaits_cache = active.awaiting_cache.contains(index);
-            let key = key.filter(|_| is_shared);
-            let recently_ended = key.and_then(|key| self.single_flight.recently_ended.get(&key));
-            if awaits_cache && recently_ended.is_some_and(|last| look_up <= *last) {
-                self.single_flight.queued_lookups.push_back((id, TaskRange::new(index, index + 1)));
-                continue;
-            }
-            if awaits_cache && let Some((step, key)) = step.zip(key) {
-                steps.push(((computing_task, step), key));
-                continue;
-            }
-            let must_compute = match key.map(|key| (key, self.single_flight.in_progress.entry(key)))
-            {
-                None => true,
-                Some((key, Entry::Vacant(vacant))) => {
-                    vacant.insert(Computation { computing_task, waiting: Vec::new() });
-                    self.single_flight.computing_keys.insert(computing_task, key);
-                    true
-                }
-                Some((_, Entry::Occupied(computation)))
-                    if computation.get().computing_task == computing_task =>
-                {
-                    true
-                }
-                // A task that an earlier leader assigned just keeps running.
-                Some((_, Entry::Occupied(_))) if !awaits_cache => false,
-                // The computing task is an ancestor of this task, so waiting for it would deadlock.
-                Some((_, Entry::Occupied(computation)))
-                    if was_called_by(
-                        self.state,
-                        computing_task,
-                        computation.get().computing_task,
-                    ) =>
-                {
-                    true
-                }
-                Some((key, Entry::Occupied(mut computation))) => {
-                    let computation = computation.get_mut();
-                    // The task may have been looked up twice.
-                    if self.single_flight.waiter_keys.insert(computing_task, key).is_none() {
-                        computation.waiting.push(computing_task);
+
+            let role = match key.filter(|_| is_shared) {
+                Some(key) => {
+                    // The result may have reached the cache just after this look-up, and would be
+                    // computed a second time.
+                    if awaits_cache && self.single_flight.has_ended_since(&key, look_up) {
+                        self.single_flight.look_up_again(&[task]);
+                        continue;
                     }
-                    if computation.computing_task.batch != id {
-                        self.single_flight
-                            .with_cross_batch_waiters
-                            .insert(computation.computing_task);
-                        cross_batch_waiters.push((computation.computing_task, computing_task));
+                    if awaits_cache && let Some(step) = cache_step {
+                        steps.push(MissedStep { task, step, key });
+                        continue;
                     }
-                    false
+                    self.single_flight.join_computation(self.state, task, key, awaits_cache)
                 }
+                None => Role::Computes,
             };
-            if must_compute && awaits_cache {
-                free.insert(TaskRange::new(index, index + 1));
+
+            match role {
+                Role::Computes if awaits_cache => {
+                    to_compute.insert(TaskRange::new(index, index + 1));
+                }
+                Role::WaitsFor(computing_task) if computing_task.batch != id => {
+                    cross_batch_waits.push(CrossBatchWait { waiter: task, computing_task });
+                }
+                Role::Computes | Role::WaitsFor(_) => {}
             }
         }
-        for part in free.iter() {
+
+        for part in to_compute.iter() {
             self.make_pending(id, part);
         }
         self.requeue(id);
-        for (by, waiter) in cross_batch_waiters {
-            if self.backlog.starts_after(self.state, by, waiter) {
-                self.transfer_computation(by, waiter);
-            } else if self.graph.blocked_on(by).is_some() {
-                // The computing task may be blocked on this waiter, directly or not.
-                self.is_in_unbreakable_cycle(waiter);
-            }
+
+        for wait in cross_batch_waits {
+            self.keep_waiter_from_stalling(wait);
         }
         steps
+    }
+
+    /// Keeps a task from waiting for a computation that would start later than its own, or that can
+    /// never end.
+    fn keep_waiter_from_stalling(&mut self, wait: CrossBatchWait) {
+        let CrossBatchWait { waiter, computing_task } = wait;
+        if self.backlog.starts_after(self.state, computing_task, waiter) {
+            self.transfer_computation(computing_task, waiter);
+        } else if self.graph.blocked_on(computing_task).is_some() {
+            // The computing task may be blocked on this waiter, directly or not. The search breaks
+            // such a cycle, so its verdict is not needed.
+            self.is_in_unbreakable_cycle(waiter);
+        }
     }
 
     /// Makes a waiter leave its computation and compute the result itself.

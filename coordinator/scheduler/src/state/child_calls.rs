@@ -5,7 +5,8 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::id::WorkerId;
+use allhands_common::id::{BatchId, JobId, TaskId, WorkerId};
+use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::worker::ChildCall;
 use smallvec::SmallVec;
@@ -19,56 +20,100 @@ impl State {
     pub(super) fn open_child_batch(
         &mut self,
         worker: WorkerId,
-        child: ChildCall,
+        mut child: ChildCall,
         out: &mut Vec<Effect>,
     ) {
-        let ChildCall {
-            parent,
-            attempt,
-            batch,
-            call_number,
-            mut spec,
-            context,
-            tasks,
-            segment,
-            dependencies,
-            arrays,
-        } = child;
-        let mut called = Effect::ChildCallCommitted { batch, attempt, worker, is_new: false };
-        let caller = self.batches.get(&parent.batch).filter(|caller| {
-            let waits = caller.stop_reason().is_none() && !caller.has_ended(parent.index);
-            parent.index < caller.task_count && waits
-        });
-        let Some(caller) = caller else { return out.push(called) };
+        let ChildCall { parent, attempt, batch, call_number, tasks, .. } = child;
+        // Even a dropped call is confirmed. Until then, its worker resends it and holds back the
+        // caller's outcome.
+        let committed = |is_new| Effect::ChildCallCommitted { batch, attempt, worker, is_new };
+
+        let Some(caller) = self.batch_of_unfinished(parent) else {
+            return out.push(committed(false));
+        };
         let job = caller.job;
         let is_rerun = caller.spec.options.is_rerun && self.features.lineage;
-        if is_rerun {
-            Arc::make_mut(&mut spec).options.is_rerun = true;
-        }
-        let is_refused = is_rerun && !spec.policy.idempotent;
-        // The next segment id serves as the sequence number. It only increases, so earlier calls
-        // are scheduled first.
-        let sequence = self.next_segment.0 as u32;
         let above = caller.links().and_then(|links| links.parent).map_or(0, |above| above.depth);
         let depth = above.saturating_add(1);
-        if let Some(batch_state) = self.batches.get_mut(&batch) {
-            let newest = batch_state.links_mut().parent.as_mut().filter(|link| link.task == parent);
-            if let Some(newest) = newest {
-                newest.attempt = newest.attempt.max(attempt);
-            }
-            self.record_call_arrays(batch, false, worker, arrays, out);
-            return out.push(called);
+
+        if self.note_repeated_call(&child) {
+            self.record_call_arrays(batch, false, worker, child.arrays, out);
+            return out.push(committed(false));
         }
-        if self.ended_calls.contains(&batch) && !crate::planted("shrunk_call_runs_again") {
-            self.record_call_arrays(batch, false, worker, arrays, out);
-            return out.push(called);
+
+        // All that a rerun calls, directly or not, has run before.
+        if is_rerun {
+            Arc::make_mut(&mut child.spec).options.is_rerun = true;
         }
-        let Some(job_state) = self.jobs.get_mut(&job) else { return out.push(called) };
-        let spec = job_state.intern_spec(spec);
+        let is_refused = is_rerun && !child.spec.policy.idempotent;
+
+        let Some(job_state) = self.jobs.get_mut(&job) else { return out.push(committed(false)) };
+        let spec = job_state.intern_spec(child.spec);
         job_state.adjust_open_batches(true);
-        let mut opened = Batch {
+
+        let mut opened = self.empty_child_batch(job, call_number, spec);
+        let range = TaskRange::new(0, tasks);
+        let arguments = child.segment.bytes;
+        let argument_segment = self.new_segment_id();
+        opened.append_tasks(argument_segment, range, arguments.len(), 0);
+        opened.links_mut().parent =
+            Some(Parent { task: parent, attempt, depth, is_released: false });
+        opened.progress_mut().has_no_reader = true;
+        if !child.context.bytes.is_empty() {
+            let segment = self.new_segment_id();
+            opened.progress_mut().context = Some(segment);
+            out.push(Effect::StoreSegment { segment, bytes: child.context.bytes });
+        }
+
+        self.batches.insert(batch, opened);
+        self.link_to_caller(batch, parent);
+        self.link_dependencies(batch, range, &child.dependencies);
+        self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
+
+        // The arrays must be claimed before `ChildCallCommitted` is emitted, because the parent
+        // task may end as soon as its worker gets that confirmation.
+        self.record_call_arrays(batch, true, worker, child.arrays, out);
+        out.push(Effect::StoreSegment { segment: argument_segment, bytes: arguments.clone() });
+        out.push(committed(true));
+
+        if is_refused {
+            self.refuse_repeated_call(batch, out);
+        } else {
+            self.merge_equal_calls(batch, range, arguments, out);
+        }
+    }
+
+    /// The batch of `task`, if the task exists and can still end with an outcome of its own.
+    fn batch_of_unfinished(&self, task: TaskId) -> Option<&Batch> {
+        self.batches.get(&task.batch).filter(|batch| {
+            task.index < batch.task_count
+                && batch.stop_reason().is_none()
+                && !batch.has_ended(task.index)
+        })
+    }
+
+    /// Returns whether a call was made before. If so, notes that this attempt has made it too.
+    fn note_repeated_call(&mut self, child: &ChildCall) -> bool {
+        let Some(batch) = self.batches.get_mut(&child.batch) else {
+            return self.ended_calls.contains(&child.batch)
+                && !crate::planted("shrunk_call_runs_again");
+        };
+
+        // A call is cancelled if its task is ended by a later attempt than any that made the call.
+        if let Some(link) = &mut batch.links_mut().parent
+            && link.task == child.parent
+        {
+            link.attempt = link.attempt.max(child.attempt);
+        }
+        true
+    }
+
+    /// A child batch that has yet to get its tasks.
+    fn empty_child_batch(&self, job: JobId, call_number: u32, spec: Arc<BatchSpec>) -> Batch {
+        Batch {
             job,
-            sequence,
+            // The next segment id only increases, so earlier calls are scheduled first.
+            sequence: self.next_segment.0 as u32,
             call_number,
             task_count: 0,
             spec,
@@ -77,37 +122,16 @@ impl State {
             sealed: true,
             keeps_outcomes: true,
             progress: None,
-        };
-        let range = TaskRange::new(0, tasks);
-        let segment_id = self.new_segment_id();
-        opened.append_tasks(segment_id, range, segment.bytes.len(), 0);
-        opened.links_mut().parent =
-            Some(Parent { task: parent, attempt, depth, is_released: false });
-        opened.progress_mut().has_no_reader = true;
-        if !context.bytes.is_empty() {
-            let segment_id = self.new_segment_id();
-            opened.progress_mut().context = Some(segment_id);
-            out.push(Effect::StoreSegment { segment: segment_id, bytes: context.bytes });
         }
-        self.batches.insert(batch, opened);
+    }
+
+    /// Makes a new batch a child of `parent`, whose pin keeps the outcomes until it has no more use
+    /// for them.
+    fn link_to_caller(&mut self, batch: BatchId, parent: TaskId) {
         self.take_early_pins(batch);
         self.pin(batch);
         if let Some(caller) = self.batches.get_mut(&parent.batch) {
             caller.links_mut().children.entry(parent.index).or_default().push(batch);
-        }
-        self.link_dependencies(batch, range, &dependencies);
-        self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
-        // The arrays must be claimed before `ChildCallCommitted` is emitted, because the parent
-        // task may end as soon as its worker gets that confirmation.
-        self.record_call_arrays(batch, true, worker, arrays, out);
-        out.push(Effect::StoreSegment { segment: segment_id, bytes: segment.bytes.clone() });
-        if let Effect::ChildCallCommitted { is_new, .. } = &mut called {
-            *is_new = true;
-        }
-        out.push(called);
-        match is_refused {
-            true => self.refuse_repeated_call(batch, out),
-            false => self.merge_equal_calls(batch, range, segment.bytes, out),
         }
     }
 }

@@ -60,133 +60,175 @@ impl AttemptHandler<'_> {
     pub(in crate::dispatch) fn assign(
         &mut self,
         assignment: Assignment,
-        short: bool,
+        mut is_short: bool,
         within: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        let Assignment { class, batch: id, worker, threads, idle_threads } = assignment;
-        let cluster_slots = self.workers.slots();
+        let Assignment { class, batch: id, worker, threads, .. } = assignment;
         let Some(batch) = self.state.batches.get(&id) else { return };
+        let Some(worker_state) = self.workers.get(&worker) else { return };
         let policy = &batch.spec.policy;
-        let Some(total) = self.workers.get(&worker).map(|worker| worker.capacity.clone()) else {
-            return;
-        };
-        let learned_cost = self.backlog.learned_cost(self.state, batch);
-        let cost = self.backlog.estimated_cost(self.state, id, batch);
-        let room = self.backlog.room_below_cap(self.attempts, batch, cluster_slots);
-        let wanted = spread::slots_max(batch, cluster_slots, self.config).min(room);
-        // Submitted calls fill many batches, each too small for a large cluster.
-        let other_batches =
-            if wanted > 1 { self.backlog.queues().line_len(id) as u32 - 1 } else { 0 };
-        let queued_behind = other_batches.saturating_mul(batch.task_count);
-        let is_backed_up = spread::is_backed_up(queued_behind.max(batch.task_count), cluster_slots);
-        let spread_slots = self
-            .workers
-            .get(&worker)
-            .map_or(1, |it| spread::slot_count(batch, cost, is_backed_up, it, wanted));
-        let maps_blobs = self.blobs.chunk_needs.contains(id);
+        let capacity = worker_state.capacity.clone();
+
+        let sizing = self.sizing_inputs(assignment, batch, worker_state);
         let Some(active) = self.backlog.activate(self.state, id) else { return };
-        let sizing = SizingInputs {
-            learned_cost,
-            cluster_slots,
-            threads,
-            idle_threads,
-            maps_blobs,
-            spread_slots,
-            queued_behind,
-        };
-        let cut = cut_next_range(self.state, id, batch, active, sizing, within);
-        let Some(NextRange { mut range, mut is_chain }) = cut else {
+        let task_cost = active.cost.or(sizing.learned_cost);
+        let Some(cut) = cut_next_range(self.state, id, batch, active, sizing, within) else {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
         };
-        match self.first_with_lost_input(batch, range) {
-            Some(index) if index == range.start => {
-                return self.task_handler().wait_for_lost_inputs(TaskId { batch: id, index });
-            }
-            Some(index) => {
-                range.end = index;
-                is_chain &= range.len() > 1;
-            }
-            None => {}
+
+        let Some(next) = self.keep_startable(id, batch, cut) else { return };
+        let NextRange { range, is_chain } = next;
+        let Some(active) = self.backlog.get_mut(&id) else { return };
+        let attempt = self.attempts.new_id();
+        active.attempts.insert(attempt);
+        self.take_from_backlog(assignment, batch, next);
+
+        // The caller has estimated `is_short` for a chain's one pending task only.
+        if is_chain {
+            is_short &= task_cost.is_short(range.len());
         }
+
+        // Slots beyond the number of pieces would be booked, but stay idle. So would all but one
+        // for a chain, whose tasks run in order.
+        let pieces = range.len().div_ceil(policy.batch_size.unwrap_or(1));
+        let spread_slots = if is_chain { 1 } else { sizing.spread_slots.min(pieces) };
+        let mut need = occupied_resources(policy, &capacity);
+        need.cpus *= spread_slots;
+
+        let origin = ReportOrigin { batch: id, attempt, worker };
+        let queued_for = queue_reason(policy, &capacity, sizing.cluster_slots);
+        let placement = SpanPlacement { queued_for, slots: need.cpus };
+        self.records.note_assigned(origin, batch, range, placement, 0);
+        self.workers.assign(worker, attempt, &need, if is_short { 0 } else { spread_slots });
+
+        let attempt_state = Box::new(Attempt {
+            batch: id,
+            job: batch.job,
+            class,
+            worker,
+            open: RangeSet::from_range(range),
+            blocked: RangeSet::new(),
+            superseded: RangeSet::new(),
+            resource_hold: ResourceHold::All,
+            unreported: RangeSet::new(),
+            committing: RangeSet::new(),
+            sent_in_message: NOT_YET_SENT,
+            is_running: false,
+            retract_sent_at: None,
+            move_deferred_since: None,
+            has_cancelled_tasks: false,
+            assigned_at: self.now,
+            is_short,
+            is_chain,
+            threads,
+            spread_slots,
+            required_resources: need,
+        });
+        self.attempts.by_id.insert(attempt, attempt_state);
+        self.task_handler().adjust_range_count(batch.job, id, spread_slots.cast_signed());
+
+        // Unless the log has its start, the next leader could run a task again that must not run
+        // twice. `on_start_committed` sends it.
+        if !policy.idempotent && !crate::planted("run_before_commit") {
+            return out.push(Action::Propose(Command::Start { batch: id, attempt, worker, range }));
+        }
+
+        self.send_run_order(attempt, range);
+        if spread_slots > 1 {
+            self.workers.queue_order(worker, Order::Spread { attempt, slots: spread_slots });
+        }
+    }
+
+    /// Gathers what the length of the next range depends on.
+    fn sizing_inputs(
+        &self,
+        assignment: Assignment,
+        batch: &Batch,
+        worker: &Worker,
+    ) -> SizingInputs {
+        let Assignment { batch: id, threads, idle_threads, .. } = assignment;
+        let cluster_slots = self.workers.slots();
+
+        // Each slot of a spread range counts towards `n_jobs`.
+        let room = self.backlog.room_below_cap(self.attempts, batch, cluster_slots);
+        let wanted_slots = spread::slots_max(batch, cluster_slots, self.config).min(room);
+
+        // Submitted calls fill many batches, each too small for a large cluster.
+        let other_batches =
+            if wanted_slots > 1 { self.backlog.queues().line_len(id) as u32 - 1 } else { 0 };
+        let queued_behind = other_batches.saturating_mul(batch.task_count);
+        let is_backed_up = spread::is_backed_up(queued_behind.max(batch.task_count), cluster_slots);
+
+        let cost = self.backlog.estimated_cost(self.state, id, batch);
+        SizingInputs {
+            learned_cost: self.backlog.learned_cost(self.state, batch),
+            cluster_slots,
+            threads,
+            idle_threads,
+            maps_blobs: self.blobs.chunk_needs.contains(id),
+            spread_slots: spread::slot_count(batch, cost, is_backed_up, worker, wanted_slots),
+            queued_behind,
+        }
+    }
+
+    /// Returns the front of `next` that can start now. If there is none, makes the tasks that hold
+    /// it up wait.
+    fn keep_startable(
+        &mut self,
+        id: BatchId,
+        batch: &Batch,
+        mut next: NextRange,
+    ) -> Option<NextRange> {
+        // A task whose input is lost must wait until that is computed again.
+        if let Some(index) = self.first_with_lost_input(batch, next.range) {
+            if index == next.range.start {
+                self.task_handler().wait_for_lost_inputs(TaskId { batch: id, index });
+                return None;
+            }
+            next.range.end = index;
+            next.is_chain &= next.range.len() > 1;
+        }
+
         // A retried task is told which child calls to repeat. Postpone it until the leader knows
         // which of their values are lost.
         let is_in_doubt = |value| self.values.is_on_last_replica(self.state, value);
-        if earlier_calls(batch, range)
+        if earlier_calls(batch, next.range)
             .any(|(_, call)| self.state.resident_values_of(call).any(is_in_doubt))
         {
             let until = ClusterTime(self.records.now.0 / 1000).plus_ms(VALUE_RECHECK_MS);
-            return self.task_handler().postpone(id, range, until);
+            self.task_handler().postpone(id, next.range, until);
+            return None;
         }
+
+        Some(next)
+    }
+
+    /// Moves tasks from waiting to assigned, and notes which data their worker will fetch, so that
+    /// later tasks can be placed near it.
+    fn take_from_backlog(&mut self, assignment: Assignment, batch: &Batch, next: NextRange) {
+        let Assignment { batch: id, worker, .. } = assignment;
+        let NextRange { range, is_chain } = next;
         let Some(active) = self.backlog.get_mut(&id) else { return };
+
         active.pending.remove(range);
-        for index in
-            active.large_value_consumers.intersection(range).flat_map(|it| it.start..it.end)
-        {
-            for (task, value) in self.state.large_inputs(batch, index) {
-                self.values.note_use(worker, task, value);
+        // The later tasks of a chain were not pending. They must not become so when the tasks
+        // before them end.
+        if is_chain {
+            active.forget_dependencies(range);
+        }
+        active.assigned.insert(range);
+
+        for consumers in active.large_value_consumers.intersection(range) {
+            for index in consumers.start..consumers.end {
+                for (task, value) in self.state.large_inputs(batch, index) {
+                    self.values.note_use(worker, task, value);
+                }
             }
         }
         active.large_value_consumers.remove(range);
-        let mut is_short = short;
-        if is_chain {
-            active.forget_dependencies(range);
-            // `short` was estimated for the one pending task only.
-            is_short &= active.cost.or(learned_cost).is_short(range.len());
-        }
-        active.assigned.insert(range);
         self.blobs.note_chunks_assigned(worker, id, range);
-        let pieces = range.len().div_ceil(policy.batch_size.unwrap_or(1));
-        let spread_slots = if is_chain { 1 } else { spread_slots.min(pieces) };
-        let mut need = occupied_resources(policy, &total);
-        need.cpus *= spread_slots;
-        let attempt = self.attempts.new_id();
-        if let Some(active) = self.backlog.get_mut(&id) {
-            active.attempts.insert(attempt);
-        }
-        self.attempts.by_id.insert(
-            attempt,
-            Box::new(Attempt {
-                batch: id,
-                job: batch.job,
-                class,
-                worker,
-                open: RangeSet::from_range(range),
-                blocked: RangeSet::new(),
-                superseded: RangeSet::new(),
-                resource_hold: ResourceHold::All,
-                unreported: RangeSet::new(),
-                committing: RangeSet::new(),
-                sent_in_message: NOT_YET_SENT,
-                is_running: false,
-                retract_sent_at: None,
-                move_deferred_since: None,
-                has_cancelled_tasks: false,
-                assigned_at: self.now,
-                is_short,
-                is_chain,
-                threads,
-                spread_slots,
-                required_resources: need.clone(),
-            }),
-        );
-        let placement = SpanPlacement {
-            queued_for: queue_reason(policy, &total, cluster_slots),
-            slots: need.cpus,
-        };
-        let origin = ReportOrigin { batch: id, attempt, worker };
-        self.records.note_assigned(origin, batch, range, placement, 0);
-        self.workers.assign(worker, attempt, &need, if is_short { 0 } else { spread_slots });
-        self.task_handler().adjust_range_count(batch.job, id, spread_slots.cast_signed());
-        if policy.idempotent || crate::planted("run_before_commit") {
-            self.send_run_order(attempt, range);
-            if spread_slots > 1 {
-                self.workers.queue_order(worker, Order::Spread { attempt, slots: spread_slots });
-            }
-        } else {
-            out.push(Action::Propose(Command::Start { batch: id, attempt, worker, range }));
-        }
     }
 
     /// Sends an attempt's range to its worker, preceded by the batch's description (`Order::Batch`)
@@ -383,6 +425,7 @@ pub(super) fn occupied_resources(policy: &Policy, total: &Resources) -> Resource
 }
 
 /// The tasks of one new attempt.
+#[derive(Clone, Copy)]
 struct NextRange {
     range: TaskRange,
     /// Whether the tasks depend on each other and run in order on one worker (see `chains`).
@@ -390,6 +433,7 @@ struct NextRange {
 }
 
 /// What determines the length of a range, apart from the batch's own state.
+#[derive(Clone, Copy)]
 struct SizingInputs {
     /// The run time of the function in other batches.
     learned_cost: Cost,

@@ -25,6 +25,17 @@ use crate::dispatch::place::retries::TryHistory;
 use crate::state::{Batch, describe_error};
 use crate::{Action, RerunReason};
 
+/// The outcomes of a range, in the form in which the log would store them.
+struct AmendedOutcomes {
+    range: TaskRange,
+    segment: Segment,
+    /// The tasks whose failures must not be retried.
+    non_retryable: RangeSet,
+    /// The tasks whose outcomes do not count because of a lost value, each with the delay of its
+    /// next try in milliseconds.
+    excused: SortedMap<u32, u64>,
+}
+
 /// A task that is run again instead of ending.
 #[derive(Debug, Clone, Copy)]
 struct Retry {
@@ -69,9 +80,8 @@ impl AttemptHandler<'_> {
         info: RunInfo<'_>,
         out: &mut Vec<Action>,
     ) {
-        let batch = origin.batch;
-        let whole = Segment::parse(bytes).ok().filter(|seg| seg.task_count() == range.len());
-        let Some(segment) = whole else {
+        let parsed = Segment::parse(bytes).ok();
+        let Some(segment) = parsed.filter(|segment| segment.task_count() == range.len()) else {
             let message =
                 "the coordinator cannot decode the results that the worker sent; if both run the \
                  same release, this is a bug in allhands"
@@ -79,98 +89,137 @@ impl AttemptHandler<'_> {
             self.discard_outcomes(origin, range);
             return self.propose_failure(origin, range, Cause::Program { message }, out);
         };
+
         // If the cluster keeps a batch's outcomes, the client fetches them only on demand, so they
         // do not count as unfetched.
-        if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !batch_state.keeps_outcomes) {
+        if !batch_state.keeps_outcomes
+            && let Some(active) = self.backlog.get_mut(&origin.batch)
+        {
             active.unfetched_results.add(range, &segment);
         }
+
         let (segment, non_retryable) = strip_non_retryable_tags(range, segment);
         let segment = with_corrected_tries(batch_state, range, &segment).unwrap_or(segment);
         let (segment, excused) = self.excuse_losses(batch_state, origin, range, segment);
-        self.records.note_outcomes(batch_state, TaskId { batch, index: range.start }, &segment);
+        let outcomes = AmendedOutcomes { range, segment, non_retryable, excused };
+        self.record_outcomes(batch_state, origin, &outcomes);
+
+        // All these tasks have ended otherwise, so the log would accept none of the outcomes.
+        if batch_state.unfinished(range).is_empty() {
+            self.discard_outcomes(origin, range);
+            return self.task_handler().return_to_pending(origin.batch, range);
+        }
+
+        let retries = self.choose_retries(batch_state, origin, &outcomes);
+        if retries.is_empty() {
+            return propose_finish(origin, range, outcomes.segment.bytes().clone(), info, out);
+        }
+
+        propose_finish_between(origin, &outcomes, &retries, info, out);
+        for retry in retries {
+            self.retry_task(batch_state, origin, retry, out);
+        }
+    }
+
+    /// Notes outcomes in the job's record, and in the health of their function on the worker.
+    fn record_outcomes(&mut self, batch: &Batch, origin: ReportOrigin, outcomes: &AmendedOutcomes) {
+        let range = outcomes.range;
+        let segment = &outcomes.segment;
+        let first_task = TaskId { batch: origin.batch, index: range.start };
+        self.records.note_outcomes(batch, first_task, segment);
+
         let mut failed = 0;
         let mut rounds = 0;
-        for (tag, rows) in segment.tag_ranges().filter(|(tag, _)| !is_value(*tag)) {
-            *(if tag == RUN_AGAIN { &mut rounds } else { &mut failed }) += rows.len();
+        for (tag, rows) in segment.tag_ranges() {
+            if tag == RUN_AGAIN {
+                rounds += rows.len();
+            } else if !is_value(tag) {
+                failed += rows.len();
+            }
         }
         if failed + rounds > 0 {
             self.records.note_failures_and_rounds(origin.attempt, range, failed, rounds);
         }
+
+        // A lost value is not the worker's fault, and must not get it excluded.
         if failed < range.len() {
-            self.note_success(batch_state, origin, ranges_with_values(&segment, range), failed);
-        } else if excused.is_empty() {
-            let task = TaskId { batch, index: range.start };
-            let error = describe_error(task, batch_state.spec.label(), &segment, 0).cause;
-            self.note_failures(batch_state, origin, (task, error), failed);
+            self.note_success(batch, origin, ranges_with_values(segment, range), failed);
+        } else if outcomes.excused.is_empty() {
+            let error = describe_error(first_task, batch.spec.label(), segment, 0).cause;
+            self.note_failures(batch, origin, (first_task, error), failed);
         }
-        if batch_state.unfinished(range).is_empty() {
-            self.discard_outcomes(origin, range);
-            return self.task_handler().return_to_pending(batch, range);
-        }
+    }
+
+    /// The tasks that are run again, in the order of their indices.
+    fn choose_retries(
+        &self,
+        batch: &Batch,
+        origin: ReportOrigin,
+        outcomes: &AmendedOutcomes,
+    ) -> Vec<Retry> {
+        let AmendedOutcomes { range, segment, non_retryable, excused } = outcomes;
         let is_being_recomputed = |blob: &BlobId| self.blobs.recomputing_session(blob).is_some();
-        let has_exclusions =
-            self.health.get(batch_state).is_some_and(FunctionHealth::has_exclusions);
-        let excluded_tries = has_exclusions
-            .then_some(|index| self.tries_on_excluded_workers(batch_state, origin, index));
-        let mut to_retry = tasks_to_retry(
-            batch_state,
+        let has_exclusions = self.health.get(batch).is_some_and(FunctionHealth::has_exclusions);
+        let excluded_tries =
+            has_exclusions.then_some(|index| self.tries_on_excluded_workers(batch, origin, index));
+        let mut retries = tasks_to_retry(
+            batch,
             origin,
-            range,
-            &segment,
-            &non_retryable,
+            *range,
+            segment,
+            non_retryable,
             is_being_recomputed,
             excluded_tries,
         );
-        to_retry.retain(|retry| !excused.contains_key(&retry.index));
-        to_retry.extend(excused.into_iter().map(|(index, delay_ms)| Retry {
-            index,
+
+        // An excused task runs again whatever its policy says, and uses up none of its retries.
+        retries.retain(|retry| !excused.contains_key(&retry.index));
+        retries.extend(excused.iter().map(|(index, delay_ms)| Retry {
+            index: *index,
             is_already_counted: false,
-            reason: RetryReason::ValueLost(delay_ms),
+            reason: RetryReason::ValueLost(*delay_ms),
         }));
-        to_retry.sort_unstable_by_key(|retry| retry.index);
-        if to_retry.is_empty() {
-            return propose_finish(origin, range, segment.bytes().clone(), info, out);
+
+        retries.sort_unstable_by_key(|retry| retry.index);
+        retries
+    }
+
+    /// Drops a task's outcome, and has the task run again.
+    fn retry_task(
+        &mut self,
+        batch: &Batch,
+        origin: ReportOrigin,
+        retry: Retry,
+        out: &mut Vec<Action>,
+    ) {
+        let Retry { index, is_already_counted, reason } = retry;
+        let task = TaskId { batch: origin.batch, index };
+        let one = TaskRange::new(index, index + 1);
+        self.discard_outcomes(origin, one);
+
+        // A failure that is reported twice, as to a new leader, must not cost two tries.
+        if is_already_counted {
+            return self.task_handler().return_to_pending(origin.batch, one);
         }
-        let mut start = range.start;
-        for index in to_retry.iter().map(|to_retry| to_retry.index).chain([range.end]) {
-            let part = TaskRange::new(start, index);
-            let rows = TaskRange::new(part.start - range.start, part.end - range.start);
-            if !part.is_empty()
-                && let Ok(slice) = segment.slice(rows)
-            {
-                propose_finish(origin, part, slice, info, out);
+
+        let policy = &batch.spec.policy;
+        let failures = batch.try_counts(index).failures + 1;
+        let backoff_ms = policy.backoff.spread(failures, task);
+        let (counted_as, wait_ms) = match reason {
+            RetryReason::Failed => (RerunReason::Failure, backoff_ms),
+            RetryReason::DataUnavailable => {
+                self.blobs.note_chunks_unavailable(origin.worker, origin.batch, index);
+                let delay_ms = DATA_UNAVAILABLE_DELAY_MS * u64::from(failures);
+                (RerunReason::Failure, backoff_ms.max(delay_ms))
             }
-            start = index + 1;
-        }
-        for Retry { index, is_already_counted, reason } in to_retry {
-            let one = TaskRange::new(index, index + 1);
-            self.discard_outcomes(origin, one);
-            if is_already_counted {
-                self.task_handler().return_to_pending(batch, one);
-                continue;
+            RetryReason::BlobLost(blob) => {
+                self.blobs.queue_recomputation(blob);
+                (RerunReason::ReturnedUnstarted, BLOB_LOST_DELAY_MS)
             }
-            let failures = batch_state.try_counts(index).failures + 1;
-            let backoff = batch_state.spec.policy.backoff.spread(failures, TaskId { batch, index });
-            let (charge, wait) = match reason {
-                RetryReason::Failed => (RerunReason::Failure, backoff),
-                RetryReason::DataUnavailable => {
-                    self.blobs.note_chunks_unavailable(origin.worker, origin.batch, index);
-                    (
-                        RerunReason::Failure,
-                        backoff.max(DATA_UNAVAILABLE_DELAY_MS * u64::from(failures)),
-                    )
-                }
-                RetryReason::BlobLost(blob) => {
-                    self.blobs.queue_recomputation(blob);
-                    (RerunReason::ReturnedUnstarted, BLOB_LOST_DELAY_MS)
-                }
-                RetryReason::ValueLost(delay_ms) => (RerunReason::ReturnedUnstarted, delay_ms),
-                RetryReason::NextRound => {
-                    (RerunReason::NextRound, batch_state.spec.policy.round_wait_ms())
-                }
-            };
-            self.propose_retry(origin, index, charge, wait, out);
-        }
+            RetryReason::ValueLost(delay_ms) => (RerunReason::ReturnedUnstarted, delay_ms),
+            RetryReason::NextRound => (RerunReason::NextRound, policy.round_wait_ms()),
+        };
+        self.propose_retry(origin, index, counted_as, wait_ms, out);
     }
 
     /// Finds the tasks whose outcomes do not count because of a lost value, with the delays of
@@ -279,6 +328,28 @@ impl AttemptHandler<'_> {
             self.backlog.deactivate_if_finished(self.state, batch);
         }
         self.workers.queue_order(worker, Order::Committed { attempt, range });
+    }
+}
+
+/// Proposes the outcomes of the tasks that lie between the sorted `retries`.
+fn propose_finish_between(
+    origin: ReportOrigin,
+    outcomes: &AmendedOutcomes,
+    retries: &[Retry],
+    info: RunInfo<'_>,
+    out: &mut Vec<Action>,
+) {
+    let range = outcomes.range;
+    let mut start = range.start;
+    for end in retries.iter().map(|retry| retry.index).chain([range.end]) {
+        let part = TaskRange::new(start, end);
+        let rows = TaskRange::new(part.start - range.start, part.end - range.start);
+        if !part.is_empty()
+            && let Ok(slice) = outcomes.segment.slice(rows)
+        {
+            propose_finish(origin, part, slice, info, out);
+        }
+        start = end + 1;
     }
 }
 

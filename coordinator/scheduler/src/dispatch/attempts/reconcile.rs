@@ -11,6 +11,7 @@ use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::resources::Resources;
 use allhands_common::wire::history::QueueReason;
 use allhands_common::wire::worker::{ALL_TASKS, Blocked, InventoryEntry, Order};
 
@@ -18,9 +19,20 @@ use super::assign::occupied_resources;
 use super::report::ReportOrigin;
 use super::{Attempt, ResourceHold};
 use crate::Action;
+use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::place::spread;
 use crate::dispatch::view::history_buffer::SpanPlacement;
+use crate::state::Batch;
+
+/// A worker whose attempts are adopted, and the cluster in which an earlier leader has placed them.
+struct Adoption {
+    worker: WorkerId,
+    capacity: Resources,
+    /// The size of the roster, since a new leader has not heard from all workers yet.
+    roster_workers: u32,
+    roster_slots: u32,
+}
 
 impl AttemptHandler<'_> {
     /// Compares an inventory with the worker's attempts. `processed` is `None` for the inventory of
@@ -90,11 +102,7 @@ impl AttemptHandler<'_> {
     /// Takes an attempt's set of blocked tasks from the inventory.
     fn sync_blocked_tasks(&mut self, worker: WorkerId, held: &InventoryEntry) {
         let Some(attempt) = self.attempts.by_id.get_mut(&held.attempt) else { return };
-        let mut blocked = RangeSet::new();
-        for Blocked { index, .. } in held.blocked.iter().filter(|b| attempt.open.contains(b.index))
-        {
-            blocked.insert(TaskRange::new(*index, *index + 1));
-        }
+        let blocked = blocked_among(&attempt.open, held);
         if blocked.is_empty() && attempt.blocked.is_empty() {
             return;
         }
@@ -175,13 +183,15 @@ impl AttemptHandler<'_> {
         worker: WorkerId,
         inventory: &[InventoryEntry],
     ) {
-        let Some(total) =
-            self.workers.get(&worker).map(|worker_state| worker_state.capacity.clone())
-        else {
-            return;
+        let Some(worker_state) = self.workers.get(&worker) else { return };
+        let roster = &self.state.workers;
+        let adoption = Adoption {
+            worker,
+            capacity: worker_state.capacity.clone(),
+            roster_workers: u32::try_from(roster.len()).unwrap_or(u32::MAX).max(1),
+            roster_slots: roster.values().map(|record| record.resources.cpus).sum(),
         };
-        let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
-        let roster_slots = self.state.workers.values().map(|it| it.resources.cpus).sum();
+
         // A worker that was declared lost may hold both a range that the leader has forgotten and a
         // later one that needs the same GPU. The running one stays, unless the other is not
         // idempotent.
@@ -190,121 +200,107 @@ impl AttemptHandler<'_> {
             let batch = self.state.batches.get(&held.batch);
             (batch.is_none_or(|batch| batch.spec.policy.idempotent), !held.running)
         });
+
         for held in inventory {
-            if self.attempts.all().contains_key(&held.attempt) {
-                continue;
+            if !self.attempts.all().contains_key(&held.attempt) {
+                self.adopt_attempt(&adoption, held);
             }
-            let Some(batch) =
-                self.state.batches.get(&held.batch).filter(|b| b.stop_reason().is_none())
-            else {
-                continue;
-            };
-            let Some(job) = self.state.job_of(batch) else { continue };
-            let policy = &batch.spec.policy;
-            let required_resources = occupied_resources(policy, &total);
-            let class = self.workers.intern_class(job, policy);
-            let has_room = self
-                .workers
-                .get(&worker)
-                .is_some_and(|worker_state| worker_state.has_custom_resources(&required_resources));
-            if !held.unfinished.is_empty() && !has_room {
-                continue;
-            }
-            let Some(active) = self.backlog.activate(self.state, held.batch) else {
-                continue;
-            };
-            // A task that must not run twice belongs to the attempt that the log names. Any other
-            // attempt that lists it is from an earlier round.
-            let started =
-                batch.progress().into_iter().flat_map(|progress| &progress.started_ranges);
-            let others = started.filter(|started| started.attempt != held.attempt);
-            let others: Vec<TaskRange> = others.map(|started| started.range).collect();
-            let mut take = |ranges: &[TaskRange]| -> RangeSet {
-                let mut free = RangeSet::new();
-                for range in ranges {
-                    for part in batch.unfinished(*range).iter() {
-                        for part in active.assigned.gaps(part) {
-                            free.insert(part);
-                        }
-                    }
-                }
-                for range in &others {
-                    free.remove(*range);
-                }
-                for part in free.iter() {
-                    active.mark_assigned(part);
-                }
-                free
-            };
-            let open = take(&held.unfinished);
-            let unreported = take(&held.unacknowledged);
-            if open.is_empty() && unreported.is_empty() {
-                continue;
-            }
-            let listed: u32 = held.unfinished.iter().map(|range| range.len()).sum();
-            let must_retract = !open.is_empty() && open.len() < listed;
-            active.attempts.insert(held.attempt);
-            let mut blocked = RangeSet::new();
-            for index in held.blocked.iter().map(|blocked| blocked.index) {
-                blocked.insert(TaskRange::new(index, index + 1));
-            }
-            let blocked: RangeSet =
-                open.iter().flat_map(|o| blocked.intersection(o).collect::<Vec<_>>()).collect();
-            self.workers.add_attempt(worker, held.attempt);
-            // The last leader may have spread the range, and guessing too few slots would exceed
-            // `n_jobs`.
-            let spread_slots = spread::slots_max(batch, roster_slots, self.config)
-                .min(total.cpus)
-                .min(open.len())
-                .max(1);
-            let attempt = Attempt {
-                batch: held.batch,
-                job: batch.job,
-                class,
-                worker,
-                open,
-                blocked,
-                superseded: RangeSet::new(),
-                resource_hold: ResourceHold::Nothing,
-                unreported,
-                committing: RangeSet::new(),
-                sent_in_message: 0,
-                is_running: held.running,
-                retract_sent_at: must_retract.then_some(self.now),
-                move_deferred_since: None,
-                has_cancelled_tasks: false,
-                assigned_at: self.now,
-                is_short: false,
-                // The leader need not know this: the worker knows its chains, and returns a chain
-                // only as a whole.
-                is_chain: false,
-                threads: estimate_threads(policy, roster),
-                spread_slots,
-                required_resources,
-            };
-            let placement = SpanPlacement {
-                queued_for: QueueReason::Slot,
-                slots: attempt.required_resources.cpus,
-            };
-            let parts = attempt.open.iter().chain(attempt.unreported.iter());
-            for range in parts {
-                let origin = ReportOrigin { batch: held.batch, attempt: held.attempt, worker };
-                self.records.note_assigned(origin, batch, range, placement, held.age_us);
-            }
-            for Blocked { index, awaited, waited_us } in &held.blocked {
-                self.records.note_blocked(held.attempt, *index, awaited, *waited_us, None);
-            }
-            self.attempts.by_id.insert(held.attempt, attempt.into());
-            if must_retract {
-                // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for
-                // ever. Retract the tasks queued behind them. An attempt with nothing open is
-                // cancelled by `reconcile`.
-                let attempt = held.attempt;
-                let tasks = ALL_TASKS;
-                self.workers.queue_order(worker, Order::Retract { attempt, tasks });
-            }
-            self.update_hold(held.attempt);
-            self.task_handler().requeue(held.batch);
+        }
+    }
+
+    /// Starts tracking one attempt, if any of its tasks is still needed. Otherwise `reconcile`
+    /// tells the worker to drop it.
+    fn adopt_attempt(&mut self, adoption: &Adoption, held: &InventoryEntry) {
+        let worker = adoption.worker;
+        let batch = self.state.batches.get(&held.batch);
+        let Some(batch) = batch.filter(|batch| batch.stop_reason().is_none()) else { return };
+        let Some(job) = self.state.job_of(batch) else { return };
+        let policy = &batch.spec.policy;
+        let class = self.workers.intern_class(job, policy);
+
+        // A custom resource must not be booked twice. Tasks that have ended need none.
+        let required_resources = occupied_resources(policy, &adoption.capacity);
+        let has_room = self
+            .workers
+            .get(&worker)
+            .is_some_and(|worker_state| worker_state.has_custom_resources(&required_resources));
+        if !held.unfinished.is_empty() && !has_room {
+            return;
+        }
+
+        let Some(active) = self.backlog.activate(self.state, held.batch) else { return };
+        let open = take_free_tasks(batch, active, held.attempt, &held.unfinished);
+        let unreported = take_free_tasks(batch, active, held.attempt, &held.unacknowledged);
+        if open.is_empty() && unreported.is_empty() {
+            return;
+        }
+        active.attempts.insert(held.attempt);
+        self.workers.add_attempt(worker, held.attempt);
+
+        // Some of its tasks may have ended otherwise, perhaps by cancellation, and may run for
+        // ever. The tasks queued behind them are then retracted. An attempt with nothing open is
+        // cancelled by `reconcile`.
+        let listed: u32 = held.unfinished.iter().map(|range| range.len()).sum();
+        let must_retract = !open.is_empty() && open.len() < listed;
+
+        // The last leader may have spread the range, and guessing too few slots would exceed
+        // `n_jobs`.
+        let spread_slots = spread::slots_max(batch, adoption.roster_slots, self.config)
+            .min(adoption.capacity.cpus)
+            .min(open.len())
+            .max(1);
+
+        let blocked = blocked_among(&open, held);
+        let attempt = Attempt {
+            batch: held.batch,
+            job: batch.job,
+            class,
+            worker,
+            open,
+            blocked,
+            superseded: RangeSet::new(),
+            // `update_hold` books its resources below.
+            resource_hold: ResourceHold::Nothing,
+            unreported,
+            committing: RangeSet::new(),
+            sent_in_message: 0,
+            is_running: held.running,
+            retract_sent_at: must_retract.then_some(self.now),
+            move_deferred_since: None,
+            has_cancelled_tasks: false,
+            assigned_at: self.now,
+            is_short: false,
+            // The leader need not know this: the worker knows its chains, and returns a chain only
+            // as a whole.
+            is_chain: false,
+            threads: estimate_threads(policy, adoption.roster_workers),
+            spread_slots,
+            required_resources,
+        };
+        self.record_adopted(batch, &attempt, held);
+        self.attempts.by_id.insert(held.attempt, attempt.into());
+
+        if must_retract {
+            let retract = Order::Retract { attempt: held.attempt, tasks: ALL_TASKS };
+            self.workers.queue_order(worker, retract);
+        }
+        self.update_hold(held.attempt);
+        self.task_handler().requeue(held.batch);
+    }
+
+    /// Writes an adopted attempt into the job's record. The times are the worker's, or the timeline
+    /// would show the attempt as beginning only now.
+    fn record_adopted(&mut self, batch: &Batch, attempt: &Attempt, held: &InventoryEntry) {
+        let origin =
+            ReportOrigin { batch: held.batch, attempt: held.attempt, worker: attempt.worker };
+        let placement =
+            SpanPlacement { queued_for: QueueReason::Slot, slots: attempt.required_resources.cpus };
+        for range in attempt.open.iter().chain(attempt.unreported.iter()) {
+            self.records.note_assigned(origin, batch, range, placement, held.age_us);
+        }
+
+        for Blocked { index, awaited, waited_us } in &held.blocked {
+            self.records.note_blocked(held.attempt, *index, awaited, *waited_us, None);
         }
     }
 
@@ -332,6 +328,45 @@ impl AttemptHandler<'_> {
             }
         }
     }
+}
+
+/// Marks the tasks in `ranges` as assigned to `attempt`, except those that have ended or belong to
+/// another attempt. Returns the marked tasks.
+fn take_free_tasks(
+    batch: &Batch,
+    active: &mut ActiveBatch,
+    attempt: AttemptId,
+    ranges: &[TaskRange],
+) -> RangeSet {
+    let mut free = RangeSet::new();
+    for range in ranges {
+        for unfinished in batch.unfinished(*range).iter() {
+            for part in active.assigned.gaps(unfinished) {
+                free.insert(part);
+            }
+        }
+    }
+
+    // A task that must not run twice belongs to the attempt that the log names. Any other attempt
+    // that lists it is from an earlier round.
+    let started = batch.progress().into_iter().flat_map(|progress| &progress.started_ranges);
+    for other in started.filter(|started| started.attempt != attempt) {
+        free.remove(other.range);
+    }
+
+    for part in free.iter() {
+        active.mark_assigned(part);
+    }
+    free
+}
+
+/// The tasks of `open` that an inventory lists as blocked.
+fn blocked_among(open: &RangeSet, held: &InventoryEntry) -> RangeSet {
+    let mut blocked = RangeSet::new();
+    for task in held.blocked.iter().filter(|task| open.contains(task.index)) {
+        blocked.insert(TaskRange::new(task.index, task.index + 1));
+    }
+    blocked
 }
 
 /// Upper estimate of the threads that an earlier leader gave each of `workers` workers. Inventories

@@ -5,20 +5,16 @@
 //! handled only for tasks that still belong to the attempt. For any other task, only a successful
 //! outcome is accepted, and only if the task is unfinished.
 
-use alloc::string::ToString as _;
+mod range_end;
+
 use alloc::vec::Vec;
 
 use allhands_common::bulk::Bulk;
 use allhands_common::execution::{Awaited, Dependency};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId, WorkerId};
-use allhands_common::limit::EXECUTOR_DEATHS_MAX;
-use allhands_common::options::CacheStep;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
-use allhands_common::segment::stub::Stub;
-use allhands_common::wire::history::truncate_text;
-use allhands_common::wire::record::EndReason;
 use allhands_common::wire::worker::{Order, RangeEnd, RangeReport};
 use bytes::Bytes;
 
@@ -27,12 +23,7 @@ use super::outcomes::ranges_with_values;
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::place::retries::PROVEN_WORKER_TIMEOUT;
-use crate::state::{Batch, large_values};
 use crate::{Action, Command, RerunReason};
-
-/// Executor crashes on workers that are excluded for the function do not count against a task, up
-/// to this number. The limit exists because the log stores a task's crash count in one byte.
-const UNCOUNTED_CRASHES_MAX: u32 = 100;
 
 /// The attempt that a report or log entry is about.
 #[derive(Debug, Clone, Copy)]
@@ -118,111 +109,6 @@ impl AttemptHandler<'_> {
         self.stop_cancelled(attempt);
     }
 
-    /// Handles the end of tasks that still belong to the reporting attempt.
-    fn handle_range_end(
-        &mut self,
-        origin: ReportOrigin,
-        range: TaskRange,
-        how: RangeEnd,
-        out: &mut Vec<Action>,
-    ) {
-        let ReportOrigin { batch, attempt, worker } = origin;
-        // If a worker returns tasks that the leader has not retracted, either an earlier task held
-        // them up, or the worker does not know their batch.
-        let unasked = |attempt_state: &Attempt| {
-            attempt_state.retract_sent_at.is_none() && !attempt_state.is_chain
-        };
-        let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
-        let ran = matches!(how, RangeEnd::Ran { .. });
-        let Some(batch_state) = self
-            .state
-            .batches
-            .get(&batch)
-            .filter(|batch_state| batch_state.stop_reason().is_none())
-        else {
-            self.remove_from_attempt(attempt, range, false);
-            if ran {
-                self.workers.queue_order(worker, Order::Committed { attempt, range });
-            }
-            return;
-        };
-        self.record_end(attempt, range, &how);
-        self.remove_from_attempt(attempt, range, ran);
-        match how {
-            RangeEnd::Ran { segment, run_us, dependencies } => {
-                // Large results that stay on workers count towards the size of future ranges too,
-                // because the tasks that consume them can start only between ranges.
-                let kept = batch_state
-                    .keeps_outcomes
-                    .then(|| Segment::parse(segment.bytes.clone()).ok())
-                    .flatten();
-                let large = kept.iter().flat_map(large_values).map(|(_, bytes, _)| bytes as usize);
-                let bytes = large.fold(Stub::real_bytes(&segment.bytes), usize::saturating_add);
-                self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
-                self.blobs.note_chunks_present(worker, batch, range);
-                if let Some(CacheStep::Upload { .. }) = batch_state.spec.cache_step() {
-                    self.blobs.note_uploads(worker, &segment.bytes);
-                }
-                self.workers.note_warm(worker, batch_state.job);
-                let info = RunInfo::new(&dependencies, run_us, range);
-                self.handle_outcomes(batch_state, origin, range, segment.bytes, info, out);
-            }
-            // `handle_report` has already handled these variants.
-            RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => {}
-            RangeEnd::Returned => {
-                self.blobs.note_chunks_unassigned(worker, batch, range);
-                if is_unknown && !self.backlog.get(&batch).is_some_and(|active| active.has_blocked)
-                {
-                    self.workers.forget_batch_sent(worker, batch);
-                }
-                self.requeue_unstarted(origin, range, out);
-                self.supersede_returned(batch, range, out);
-            }
-            RangeEnd::Cancelled | RangeEnd::Bystander | RangeEnd::Interrupted
-                if !batch_state.spec.policy.idempotent =>
-            {
-                self.propose_failure(origin, range, Cause::Abandoned, out);
-            }
-            // Record the retry in the log, so that the task's child calls and cancellations are
-            // committed before it runs again.
-            RangeEnd::Interrupted if batch_state.has_children(range) => {
-                for index in range.start..range.end {
-                    self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
-                }
-            }
-            RangeEnd::Cancelled | RangeEnd::Interrupted => {
-                self.task_handler().return_to_pending(batch, range);
-            }
-            RangeEnd::Bystander => {
-                for index in range.start..range.end {
-                    self.propose_retry(origin, index, RerunReason::SuspectedOfCrash, 0, out);
-                }
-            }
-            RangeEnd::Killed { cause } => {
-                // An unplaceable task is recorded only if it finally fails, since it may fit on a
-                // larger worker.
-                if !matches!(cause, Cause::Unplaceable { .. }) {
-                    self.records.note_failure(self.state, batch, range, &cause);
-                    let task = TaskId { batch, index: range.start };
-                    self.note_failures(
-                        batch_state,
-                        origin,
-                        (task, truncate_text(&cause.to_string())),
-                        range.len(),
-                    );
-                }
-                for index in range.start..range.end {
-                    self.on_killed(batch_state, origin, index, cause.clone(), out);
-                }
-            }
-            // The program cannot send the files of these tasks to any worker.
-            RangeEnd::Refused { cause: cause @ Cause::Unlent { .. } } => {
-                self.propose_failure(origin, range, cause, out);
-            }
-            RangeEnd::Refused { cause } => self.on_refused(batch_state, origin, range, cause, out),
-        }
-    }
-
     /// Removes `range` from an attempt's open and unreported tasks. If `has_outcomes` is set, they
     /// move to `committing`.
     pub(in crate::dispatch) fn remove_from_attempt(
@@ -247,25 +133,6 @@ impl AttemptHandler<'_> {
         self.update_hold(id);
         self.remove_if_finished(id);
         self.backlog.deactivate_if_finished(self.state, batch);
-    }
-
-    /// Writes how tasks have ended into the job's record, which timelines are drawn from.
-    fn record_end(&mut self, id: AttemptId, range: TaskRange, how: &RangeEnd) {
-        let (end, run_us) = match how {
-            RangeEnd::Ran { run_us, .. } => (EndReason::Ran, *run_us),
-            RangeEnd::Returned => (EndReason::Returned, 0),
-            RangeEnd::Cancelled => (EndReason::Cancelled, 0),
-            RangeEnd::Killed { .. } => (EndReason::Killed, 0),
-            RangeEnd::Bystander | RangeEnd::Interrupted => (EndReason::Bystander, 0),
-            RangeEnd::Refused { .. } => (EndReason::Refused, 0),
-            RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => return,
-        };
-        let lanes = self
-            .attempts
-            .get(&id)
-            .map_or(1, |attempt| attempt.spread_slots.max(attempt.threads.into()));
-        let lanes = lanes.min(range.len()).into();
-        self.records.note_ended(id, range, end, run_us, lanes);
     }
 
     /// Handles a task that has blocked, which frees its slot.
@@ -378,69 +245,6 @@ impl AttemptHandler<'_> {
         }
         for range in kept.gaps(part) {
             self.workers.queue_order(worker, Order::Committed { attempt, range });
-        }
-    }
-
-    /// Handles a task that killed its executor, or whose executor had to be killed.
-    fn on_killed(
-        &mut self,
-        batch: &Batch,
-        origin: ReportOrigin,
-        index: u32,
-        cause: Cause,
-        out: &mut Vec<Action>,
-    ) {
-        let policy = &batch.spec.policy;
-        let counts = batch.try_counts(index);
-        let task_range = TaskRange::new(index, index + 1);
-        let excluded_tries = self.tries_on_excluded_workers(batch, origin, index);
-        let retries = policy.retries.saturating_add(excluded_tries);
-        if cause.is_users() && policy.idempotent && counts.failures < retries {
-            let task = TaskId { batch: origin.batch, index };
-            let wait = policy.backoff.spread(counts.failures + 1, task);
-            return self.propose_retry(origin, index, RerunReason::Failure, wait, out);
-        }
-        let deaths = counts.executor_deaths.saturating_add(1);
-        let cause = match cause {
-            Cause::ExecutorDied { signal, exit, stderr_tail, .. } => {
-                if policy.idempotent
-                    && u32::from(deaths)
-                        < u32::from(EXECUTOR_DEATHS_MAX) + excluded_tries.min(UNCOUNTED_CRASHES_MAX)
-                {
-                    return self.propose_retry(origin, index, RerunReason::KilledExecutor, 0, out);
-                }
-                Cause::ExecutorDied { signal, exit, stderr_tail, deaths }
-            }
-            // The worker could not fetch or write a file that the task had open.
-            Cause::Unlent { .. } if policy.idempotent && deaths < EXECUTOR_DEATHS_MAX => {
-                return self.propose_retry(origin, index, RerunReason::KilledExecutor, 0, out);
-            }
-            Cause::Unplaceable { .. } if self.try_larger_worker(origin, index) => {
-                return self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
-            }
-            cause => cause,
-        };
-        self.propose_failure(origin, task_range, cause, out);
-    }
-
-    /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits
-    /// them.
-    fn on_refused(
-        &mut self,
-        batch: &Batch,
-        origin: ReportOrigin,
-        range: TaskRange,
-        cause: Cause,
-        out: &mut Vec<Action>,
-    ) {
-        let Some(job) = self.state.job_of(batch) else { return };
-        let program = &job.program;
-        let need = &batch.spec.policy.resources;
-        self.workers.note_refusal(self.now, origin.worker, program.id, cause.clone());
-        if self.workers.any_can_run(need, program) {
-            self.task_handler().return_to_pending(origin.batch, range);
-        } else {
-            self.propose_failure(origin, range, cause, out);
         }
     }
 

@@ -3,6 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
+use allhands_common::id::BlobId;
 use allhands_common::limit::{
     SESSION_BLOB_REQUESTS_MAX, SESSION_OFFERS_MAX, SESSION_PINS_MAX, WORKER_BLOB_REQUESTS_MAX,
     WORKER_BLOBS_MAX,
@@ -10,8 +11,8 @@ use allhands_common::limit::{
 use allhands_common::sorted::SortedMap;
 use allhands_common::violation::{Violation, violated};
 
-use super::Blobs;
 use super::claims::{Claim, Owner};
+use super::{BlobEntry, Blobs};
 use crate::State;
 use crate::dispatch::clients::Clients;
 use crate::dispatch::workers::Workers;
@@ -31,97 +32,113 @@ impl Blobs {
 
     /// Checks that the indexes by blob, worker and session agree and are bounded.
     fn check_indexes(&self, workers: &Workers, clients: &Clients) -> Result<(), Violation> {
-        let wrong = |what: String| violated("the indexes of blobs must agree", what);
         if !self.stores.keys().eq(workers.iter().map(|(id, _)| id)) {
-            return wrong("the workers with a store differ from the known workers".into());
+            return disagree("the workers with a store differ from the known workers".into());
         }
-        let mut held = 0;
-        let mut wanted = 0;
-        let mut offered = 0;
-        let mut awaited = 0;
+
+        // The other indexes have all that the entries list. If the totals are equal too, they have
+        // nothing else.
         for (blob, entry) in &self.entries {
-            if entry.is_empty() {
-                return wrong(format!("the entry of {blob} is empty"));
-            }
-            let store = |id| self.stores.get(id);
-            let mut holders = entry.complete_holders.iter().chain(&entry.partial_holders);
-            if holders.any(|id| store(id).is_none_or(|p| !p.blobs.contains(blob))) {
-                return wrong(format!("{blob} is missing from the store of one of its holders"));
-            }
-            if entry
-                .wanting_workers
-                .keys()
-                .any(|id| store(id).is_none_or(|p| !p.wanted_blobs.contains(blob)))
-            {
-                return wrong(format!(
-                    "a worker wants {blob}, but its store's record does not say so"
-                ));
-            }
-            let offers = |id| self.offers.get(id);
-            let offering = || entry.offered_by.iter().chain(entry.changed_files.keys());
-            if offering().any(|id| offers(id).is_none_or(|o| !o.blobs.contains(blob))) {
-                return wrong(format!(
-                    "{blob} is missing from the offers of a session that offers it"
-                ));
-            }
-            let wants = |id| self.session_wants.get(id);
-            if entry.wanting_sessions.keys().any(|id| wants(id).is_none_or(|w| !w.contains(blob))) {
-                return wrong(format!(
-                    "{blob} is missing from the requests of a session that wants it"
-                ));
-            }
-            if entry.changed_files.keys().any(|id| entry.offered_by.contains(id)) {
-                return wrong(format!(
-                    "a session still offers {blob}, although its file has changed"
-                ));
-            }
-            let holds =
-                |id| entry.complete_holders.contains(id) || entry.partial_holders.contains(id);
-            if !entry.distrusted.iter().all(holds) {
-                return wrong(format!("a worker is distrusted for {blob}, but does not hold it"));
-            }
-            if entry.partial_holders.iter().any(|id| entry.complete_holders.contains(id)) {
-                return wrong(format!(
-                    "a worker is both a complete and a partial holder of {blob}"
-                ));
-            }
-            held += entry.complete_holders.len() + entry.partial_holders.len();
-            wanted += entry.wanting_workers.len();
-            offered += offering().count();
-            awaited += entry.wanting_sessions.len();
+            self.check_entry_is_indexed(blob, entry)?;
+            check_entry_is_consistent(blob, entry)?;
         }
-        let counts = (
+        self.check_totals()?;
+
+        self.check_claims(clients)?;
+        self.check_limits()?;
+        self.check_nodes_are_known(clients)
+    }
+
+    /// Checks that an entry lists some node, and that each such node lists the blob in turn.
+    fn check_entry_is_indexed(&self, blob: &BlobId, entry: &BlobEntry) -> Result<(), Violation> {
+        if entry.is_empty() {
+            return disagree(format!("the entry of {blob} is empty"));
+        }
+
+        let holds = |id| self.stores.get(id).is_some_and(|store| store.blobs.contains(blob));
+        if !entry.complete_holders.iter().chain(&entry.partial_holders).all(holds) {
+            return disagree(format!("{blob} is missing from the store of one of its holders"));
+        }
+
+        let wants = |id| self.stores.get(id).is_some_and(|store| store.wanted_blobs.contains(blob));
+        if !entry.wanting_workers.keys().all(wants) {
+            return disagree(format!(
+                "a worker wants {blob}, but its store's record does not say so"
+            ));
+        }
+
+        let offers = |id| self.offers.get(id).is_some_and(|offers| offers.blobs.contains(blob));
+        if !entry.offered_by.iter().chain(entry.changed_files.keys()).all(offers) {
+            return disagree(format!(
+                "{blob} is missing from the offers of a session that offers it"
+            ));
+        }
+
+        let awaits = |id| self.session_wants.get(id).is_some_and(|wanted| wanted.contains(blob));
+        if !entry.wanting_sessions.keys().all(awaits) {
+            return disagree(format!(
+                "{blob} is missing from the requests of a session that wants it"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that the entries and the nodes count the same number of holdings, requests of
+    /// workers, offers, and requests of sessions.
+    fn check_totals(&self) -> Result<(), Violation> {
+        let by_holder = (
             self.stores.values().map(|store| store.blobs.len()).sum::<usize>(),
             self.stores.values().map(|store| store.wanted_blobs.len()).sum::<usize>(),
             self.offers.values().map(|offers| offers.blobs.len()).sum::<usize>(),
             self.session_wants.values().map(|wants| wants.len()).sum::<usize>(),
         );
-        if counts != (held, wanted, offered, awaited) {
-            let by_blob = (held, wanted, offered, awaited);
-            return wrong(format!("the totals are {counts:?} by holder, but {by_blob:?} by blob"));
+
+        let total =
+            |count: fn(&BlobEntry) -> usize| self.entries.values().map(count).sum::<usize>();
+        let by_blob = (
+            total(|entry| entry.complete_holders.len() + entry.partial_holders.len()),
+            total(|entry| entry.wanting_workers.len()),
+            total(|entry| entry.offered_by.len() + entry.changed_files.len()),
+            total(|entry| entry.wanting_sessions.len()),
+        );
+
+        if by_holder != by_blob {
+            return disagree(format!(
+                "the totals are {by_holder:?} by holder, but {by_blob:?} by blob"
+            ));
         }
-        self.check_claims(clients)?;
-        let full = self.stores.values().any(|store| {
-            store.blobs.len() > WORKER_BLOBS_MAX
-                || store.wanted_blobs.len() > WORKER_BLOB_REQUESTS_MAX
-        });
-        let full = full || self.session_wants.values().any(|w| w.len() > SESSION_BLOB_REQUESTS_MAX);
-        if full || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
-            return wrong(
+        Ok(())
+    }
+
+    /// Checks that no node makes the leader remember more than its limits allow.
+    fn check_limits(&self) -> Result<(), Violation> {
+        let is_exceeded = self.stores.values().any(|store| store.blobs.len() > WORKER_BLOBS_MAX)
+            || self
+                .stores
+                .values()
+                .any(|store| store.wanted_blobs.len() > WORKER_BLOB_REQUESTS_MAX)
+            || self.session_wants.values().any(|wants| wants.len() > SESSION_BLOB_REQUESTS_MAX)
+            || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX);
+        if is_exceeded {
+            return disagree(
                 "a worker or session exceeds its limit of blobs, requests or offers".into(),
             );
         }
+        Ok(())
+    }
+
+    /// Checks that nothing is left of the workers and clients that have gone.
+    fn check_nodes_are_known(&self, clients: &Clients) -> Result<(), Violation> {
         if let Some(session) = self.offers.keys().find(|id| !clients.contains(id)) {
-            return wrong(format!("session {session} is not known"));
+            return disagree(format!("session {session} is not known"));
         }
         if let Some(what) =
             self.locations.find_violation(|worker| self.stores.contains_key(&worker))
         {
-            return wrong(what);
+            return disagree(what);
         }
-        let attached = |id| clients.is_attached(id);
-        if let Some(session) = self.session_wants.keys().find(|id| !attached(id)) {
-            return wrong(format!("session {session} wants a blob, but is not attached"));
+        if let Some(session) = self.session_wants.keys().find(|id| !clients.is_attached(id)) {
+            return disagree(format!("session {session} wants a blob, but is not attached"));
         }
         Ok(())
     }
@@ -229,4 +246,25 @@ impl Blobs {
             ),
         }
     }
+}
+
+/// Checks that an entry does not contradict itself.
+fn check_entry_is_consistent(blob: &BlobId, entry: &BlobEntry) -> Result<(), Violation> {
+    if entry.changed_files.keys().any(|id| entry.offered_by.contains(id)) {
+        return disagree(format!("a session still offers {blob}, although its file has changed"));
+    }
+
+    let holds = |id| entry.complete_holders.contains(id) || entry.partial_holders.contains(id);
+    if !entry.distrusted.iter().all(holds) {
+        return disagree(format!("a worker is distrusted for {blob}, but does not hold it"));
+    }
+
+    if entry.partial_holders.iter().any(|id| entry.complete_holders.contains(id)) {
+        return disagree(format!("a worker is both a complete and a partial holder of {blob}"));
+    }
+    Ok(())
+}
+
+fn disagree(what: String) -> Result<(), Violation> {
+    violated("the indexes of blobs must agree", what)
 }

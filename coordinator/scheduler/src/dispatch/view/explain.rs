@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::record::EndReason;
@@ -178,99 +178,140 @@ impl Dispatcher {
     /// Explains the status of a task.
     pub fn explain(&self, now: Instant, state: &State, task: TaskId) -> Explanation {
         let Some(batch) = state.batches.get(&task.batch) else {
-            return match state.job_of_shrunk_task(task) {
-                Some(job) => self.ended_explanation(state, job, task, TaskEnd::Value),
-                None => match self.failures.reason(task) {
-                    Some(reason) => {
-                        let ending = TaskEnd::Failed { reason: reason.into() };
-                        Explanation::Ended { ending, attempts: 0, worker_name: None }
-                    }
-                    None => Explanation::UnknownBatch,
-                },
-            };
+            return self.explain_without_batch(state, task);
         };
         if task.index >= batch.task_count {
             return Explanation::NotSubmitted { tasks: batch.task_count };
         }
+
         if batch.has_ended(task.index) {
-            return match state.merge_target(task) {
-                other if other != task => Explanation::Merged { target: other },
-                _ => self.explain_end(state, batch, task),
-            };
+            let target = state.merge_target(task);
+            if target != task {
+                return Explanation::Merged { target };
+            }
+            return self.explain_end(state, batch, task);
         }
         if let Some(stop) = batch.stop_reason() {
             return Explanation::Stopped { reason: format!("{}", stop.failure.cause) };
         }
-        let holder = self.attempts.all().iter().find(|(_, attempt)| {
+
+        // Each step relies on those before it: a batch's limit, for example, does not hold up a
+        // task that already runs.
+        self.explain_assigned(now, state, task)
+            .or_else(|| self.explain_not_pending(state, batch, task))
+            .or_else(|| self.explain_held_batch(state, task.batch, batch))
+            .unwrap_or_else(|| self.explain_queued(now, state, batch, task))
+    }
+
+    /// What is still known of a task whose batch is not in the state.
+    fn explain_without_batch(&self, state: &State, task: TaskId) -> Explanation {
+        if let Some(job) = state.job_of_shrunk_task(task) {
+            return self.ended_explanation(state, job, task, TaskEnd::Value);
+        }
+
+        let Some(reason) = self.failures.reason(task) else { return Explanation::UnknownBatch };
+        let ending = TaskEnd::Failed { reason: reason.into() };
+        Explanation::Ended { ending, attempts: 0, worker_name: None }
+    }
+
+    /// Explains a task if a worker has it.
+    fn explain_assigned(&self, now: Instant, state: &State, task: TaskId) -> Option<Explanation> {
+        let (id, attempt) = self.attempts.all().iter().find(|(_, attempt)| {
             attempt.batch == task.batch
-                && [&attempt.open, &attempt.unreported].iter().any(|set| set.contains(task.index))
-        });
-        if let Some((_, attempt)) = holder
-            && let Some(on) = self.graph.blocked_on(task)
-        {
-            let worker_name = state.worker_name(attempt.worker);
-            return Explanation::Blocked {
-                worker_name,
-                awaited: on.iter().map(|on| on.task).collect(),
-            };
+                && (attempt.open.contains(task.index) || attempt.unreported.contains(task.index))
+        })?;
+        let worker_name = state.worker_name(attempt.worker);
+
+        if let Some(outcomes) = self.graph.blocked_on(task) {
+            let awaited = outcomes.iter().map(|outcome| outcome.task).collect();
+            return Some(Explanation::Blocked { worker_name, awaited });
         }
-        if let Some((id, attempt)) = holder {
-            return Explanation::Assigned {
-                worker: attempt.worker,
-                worker_name: state.worker_name(attempt.worker),
-                attempt: *id,
-                running: attempt.is_running,
-                elapsed_ms: u64::try_from(now.since(attempt.assigned_at).as_millis())
-                    .unwrap_or(u64::MAX),
-            };
+
+        let elapsed = now.since(attempt.assigned_at);
+        Some(Explanation::Assigned {
+            worker: attempt.worker,
+            worker_name,
+            attempt: *id,
+            running: attempt.is_running,
+            elapsed_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
+        })
+    }
+
+    /// Explains a task if it waits for something other than a slot.
+    fn explain_not_pending(
+        &self,
+        state: &State,
+        batch: &Batch,
+        task: TaskId,
+    ) -> Option<Explanation> {
+        let active = self.backlog.get(&task.batch)?;
+
+        if active.has_unmet_dependencies(task.index) {
+            let unfinished = unfinished_dependencies(state, task);
+            return Some(Explanation::AwaitsDependencies { unfinished });
         }
+        if let Some(until) = active.delayed.get(&task.index) {
+            let tries = batch.next_try_number(task.index) - 1;
+            return Some(Explanation::Delayed { until: *until, tries });
+        }
+        if active.awaiting_cache.contains(task.index) {
+            return Some(match self.single_flight.computing_task_for(task) {
+                Some(computing_task) => Explanation::SharesComputation { computing_task },
+                None => Explanation::AwaitsCache,
+            });
+        }
+
+        // If no worker has an assigned task, its outcome is on the way into the log.
+        let awaits_commit =
+            active.awaiting_commit.contains(task.index) || active.assigned.contains(task.index);
+        awaits_commit.then_some(Explanation::AwaitsCommit)
+    }
+
+    /// The reason why no task of a batch can start, if there is one.
+    fn explain_held_batch(&self, state: &State, id: BatchId, batch: &Batch) -> Option<Explanation> {
         let policy = &batch.spec.policy;
-        if let Some(active) = self.backlog.get(&task.batch) {
-            if active.has_unmet_dependencies(task.index) {
-                return Explanation::AwaitsDependencies {
-                    unfinished: unfinished_dependencies(state, task),
-                };
-            }
-            if let Some(until) = active.delayed.get(&task.index) {
-                let tries = batch.next_try_number(task.index) - 1;
-                return Explanation::Delayed { until: *until, tries };
-            }
-            if active.awaiting_cache.contains(task.index) {
-                let with = self.single_flight.computing_task_for(task);
-                return with.map_or(Explanation::AwaitsCache, |computing_task| {
-                    Explanation::SharesComputation { computing_task }
-                });
-            }
-            if active.awaiting_commit.contains(task.index) || active.assigned.contains(task.index) {
-                return Explanation::AwaitsCommit;
-            }
-        }
-        if self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
-            return Explanation::AtConcurrencyLimit {
-                cap: policy.concurrency_limit(self.workers.slots()),
-            };
+        let slots = self.workers.slots();
+        if self.backlog.is_at_cap(&self.attempts, batch, slots) {
+            return Some(Explanation::AtConcurrencyLimit { cap: policy.concurrency_limit(slots) });
         }
         if let Some(workers) = self.workers.unregistered_count() {
-            return Explanation::Resuming { workers };
+            return Some(Explanation::Resuming { workers });
         }
+
+        // Results wait for the client either on the coordinators or, if large, on workers.
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
         if unread > self.config.unread_bytes_max {
-            return Explanation::ResultsUnread { bytes: unread };
+            return Some(Explanation::ResultsUnread { bytes: unread });
         }
-        let unfetched = self.backlog.get(&task.batch).map(|active| &active.unfetched_results);
-        if let Some(unfetched) = unfetched.filter(|unfetched| unfetched.is_full()) {
-            return Explanation::ResultsUnread { bytes: unfetched.total_bytes() };
-        }
-        if let Some(job) = state.job_of(batch)
-            && !self.workers.any_can_run(&policy.resources, &job.program)
+        if let Some(active) = self.backlog.get(&id)
+            && active.unfetched_results.is_full()
         {
-            let workers = self.workers.rejection_reasons(&job.program, &policy.resources).collect();
-            return Explanation::Unplaceable { workers };
+            return Some(Explanation::ResultsUnread {
+                bytes: active.unfetched_results.total_bytes(),
+            });
         }
+
+        let program = &state.job_of(batch)?.program;
+        if self.workers.any_can_run(&policy.resources, program) {
+            return None;
+        }
+        let workers = self.workers.rejection_reasons(program, &policy.resources).collect();
+        Some(Explanation::Unplaceable { workers })
+    }
+
+    /// Explains a task that lacks only a slot.
+    fn explain_queued(
+        &self,
+        now: Instant,
+        state: &State,
+        batch: &Batch,
+        task: TaskId,
+    ) -> Explanation {
         let workers = self.avoided_workers(now, state, batch, task).unwrap_or_default();
         if !workers.is_empty() {
             return Explanation::AvoidsWorkers { workers };
         }
+
         let tasks_ahead = match self.backlog.get(&task.batch) {
             Some(active) => {
                 let ahead = TaskRange::new(0, task.index);

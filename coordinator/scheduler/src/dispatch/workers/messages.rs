@@ -2,15 +2,16 @@
 
 use alloc::vec::Vec;
 
+use allhands_common::blob::BlobRef;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::WorkerId;
 use allhands_common::time::Instant;
 use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::resident::FromReader;
-use allhands_common::wire::worker::{FromWorker, InventoryEntry};
+use allhands_common::wire::worker::{ChildCall, FromWorker, InventoryEntry};
 
 use crate::dispatch::attempts::cancel;
-use crate::dispatch::clients::refusal_reason;
+use crate::dispatch::clients::messages::refusal_reason;
 use crate::dispatch::{Dispatcher, cancellation_error};
 use crate::{Action, Command, Requester, State};
 
@@ -27,8 +28,10 @@ impl Dispatcher {
             self.values.on_worker_registered(id);
             return self.register(now, state, registration, out);
         }
+
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.last_seen = now;
+
         match message {
             // The server's event loop handles these messages: it reassembles inventories, serves
             // programs, and arranges direct links.
@@ -42,87 +45,45 @@ impl Dispatcher {
             | FromWorker::WantCredential { .. }
             | FromWorker::Reader(FromReader::WantAddress(_))
             | FromWorker::WantArguments(_) => {}
-            FromWorker::Reader(FromReader::Want(ids)) => {
-                self.values.on_values_requested(state, (Requester::Worker(id), None), ids, out);
-            }
-            FromWorker::Value(value) => self.values.on_value_received(id, value, out),
-            FromWorker::HoldsResults(batches) => {
-                self.workers.note_held_batches(state, id, &batches, &[]);
-            }
-            FromWorker::WantBlob { blob, use_relay } => {
-                if !self.blobs.notify_source_changed(&self.workers, id, blob.id, out)
-                    && !self.refuse_lost_blob(now, state, Requester::Worker(id), blob.id, out)
-                    && !self.blob_handler().try_relay(
-                        now,
-                        Requester::Worker(id),
-                        blob,
-                        use_relay,
-                        out,
-                    )
-                {
-                    self.blob_handler().on_blob_wanted(id, blob, out);
-                }
-            }
-            FromWorker::CorruptData { node, blob } => self.blobs.distrust(id, node, blob),
-            FromWorker::HaveBlobs { added, removed } => {
-                self.blob_handler().on_blobs_changed(id, &added, &removed, out);
-            }
+
+            // The worker itself.
             FromWorker::Heartbeat { number, last_processed_orders, inventory } => {
                 if self.accept_heartbeat(now, id, number, last_processed_orders) {
                     self.handle_inventory(now, state, id, last_processed_orders, &inventory, out);
                     self.shorten_ranges_for_saving(now, state, id);
                 }
             }
+            // The leader has given up a lost worker's attempts, and needs the whole inventory to
+            // adopt them again.
             FromWorker::ShortHeartbeat { .. } if worker.is_declared_lost => {
                 out.push(Action::WantInventory { worker: id });
             }
             FromWorker::ShortHeartbeat { number, last_processed_orders, running } => {
                 if self.accept_heartbeat(now, id, number, last_processed_orders) {
-                    for it in running {
-                        self.attempt_handler(now, state).on_heartbeat(id, it);
+                    for attempt in running {
+                        self.attempt_handler(now, state).on_heartbeat(id, attempt);
                     }
                     self.shorten_ranges_for_saving(now, state, id);
                 }
             }
             FromWorker::Measured(measurements) => {
                 for measurement in measurements.decode_known() {
-                    match measurement {
-                        Measurement::Starting(all) => {
-                            self.workers.note_starting(&self.attempts, id, &all);
-                        }
-                        Measurement::Preparing(all) => self.workers.note_preparing(id, all),
-                        Measurement::Leaving(wish) => self.note_leaving(id, wish),
-                        Measurement::Disk(fault) => self.note_disk_fault(now, state, id, fault),
-                        Measurement::Paths(paths) => {
-                            self.workers.update(id, |worker| worker.path_mode = Some(paths));
-                        }
-                        Measurement::Files(files) => {
-                            self.workers.update(id, |worker| worker.file_mode = Some(files));
-                        }
-                        Measurement::MakesSaves => {}
-                        Measurement::Slots(slots) => {
-                            self.workers
-                                .update_capabilities(id, |it| it.capacity.cpus = slots.max(1));
-                            self.clients.announce_slots(self.workers.slots(), out);
-                        }
-                        Measurement::MemoryNeeds(needs) => {
-                            self.record_memory_needs(now, id, &needs);
-                        }
-                        Measurement::ResourcesUsed(used) => {
-                            self.usages.add_function_usage(state, &used)
-                        }
-                        Measurement::Running(load, tasks) => {
-                            self.usages.record_worker_report(now, id, load, tasks);
-                            self.handle_stragglers(now, state, id);
-                        }
-                    }
+                    self.handle_measurement(now, state, id, measurement, out);
                 }
             }
+            FromWorker::Draining => self.on_worker_draining(now, state, id),
+
+            // Its tasks, and what they ask for.
             FromWorker::Report { last_processed_orders, ranges } => {
                 self.workers.forget_processed_outcomes(id, last_processed_orders);
-                for one in ranges {
-                    self.attempt_handler(now, state).handle_report(id, one, out);
+                for report in ranges {
+                    self.attempt_handler(now, state).handle_report(id, report, out);
                     self.blobs.request_recomputation(&mut self.clients, out);
+                }
+            }
+            FromWorker::Submit(children) => {
+                for child in children {
+                    propose_child_call(id, child, out);
                 }
             }
             FromWorker::Watch { owner, awaited } => {
@@ -141,38 +102,29 @@ impl Dispatcher {
                     None => Command::StopJob { job, remaining_failure: failed },
                 }));
             }
-            FromWorker::Submit(children) => {
-                for child in children {
-                    let batch = child.batch;
-                    let refusal = refusal_reason(&child.spec);
-                    out.push(Action::Propose(Command::Call { worker: id, child }));
-                    // A refusal can reach the calling task only as an outcome, so the batch is
-                    // opened and then stopped.
-                    if let Some(message) = refusal {
-                        let cause = Cause::Unplaceable { message };
-                        let remaining_failure =
-                            Failed { cause, worker: None, attempt: None, tries: 0 };
-                        out.push(Action::Propose(Command::Stop { batch, remaining_failure }));
-                    }
-                }
+            FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
+            FromWorker::Observed(attempt, observation) => {
+                self.records.note_observation(&self.attempts, id, attempt, observation);
+            }
+
+            // Values and blobs.
+            FromWorker::Reader(FromReader::Want(ids)) => {
+                self.values.on_values_requested(state, (Requester::Worker(id), None), ids, out);
+            }
+            FromWorker::Value(value) => self.values.on_value_received(id, value, out),
+            FromWorker::HoldsResults(batches) => {
+                self.workers.note_held_batches(state, id, &batches, &[]);
+            }
+            FromWorker::WantBlob { blob, use_relay } => {
+                self.find_blob_for_worker(now, state, id, blob, use_relay, out);
+            }
+            FromWorker::HaveBlobs { added, removed } => {
+                self.blob_handler().on_blobs_changed(id, &added, &removed, out);
             }
             FromWorker::CannotKeep { blob, reason } => {
                 self.blob_handler().on_keep_refused(id, blob, reason);
             }
-            FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
-            FromWorker::Observed(attempt, what) => {
-                self.records.note_observation(&self.attempts, id, attempt, what);
-            }
-            FromWorker::Draining => {
-                self.workers.update(id, |worker| worker.draining = true);
-                self.workers.expect_replacement(now, id);
-                // Idle workers that wanted to leave may now be needed to take over the draining
-                // worker's blobs. Their next heartbeats decide again which can leave.
-                self.workers.leaving.clear();
-                self.workers.refuges.retain(|refuge| *refuge != id);
-                self.hand_over_values(state, id);
-                self.blob_handler().replan_worker_blobs(id);
-            }
+            FromWorker::CorruptData { node, blob } => self.blobs.distrust(id, node, blob),
         }
     }
 
@@ -186,7 +138,7 @@ impl Dispatcher {
         processed: u64,
     ) -> bool {
         let Some(worker) =
-            self.workers.by_id.get_mut(&id).filter(|it| number > it.last_heartbeat_number)
+            self.workers.by_id.get_mut(&id).filter(|worker| number > worker.last_heartbeat_number)
         else {
             return false;
         };
@@ -228,5 +180,94 @@ impl Dispatcher {
         {
             out.push(Action::MayLeave { worker: id });
         }
+    }
+
+    fn handle_measurement(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: WorkerId,
+        measurement: Measurement,
+        out: &mut Vec<Action>,
+    ) {
+        match measurement {
+            Measurement::Starting(attempts) => {
+                self.workers.note_starting(&self.attempts, id, &attempts);
+            }
+            Measurement::Preparing(attempts) => self.workers.note_preparing(id, attempts),
+            Measurement::Leaving(wants_to_leave) => self.note_leaving(id, wants_to_leave),
+            Measurement::Disk(fault) => self.note_disk_fault(now, state, id, fault),
+            Measurement::Paths(paths) => {
+                self.workers.update(id, |worker| worker.path_mode = Some(paths));
+            }
+            Measurement::Files(files) => {
+                self.workers.update(id, |worker| worker.file_mode = Some(files));
+            }
+            Measurement::MakesSaves => {}
+            Measurement::Slots(slots) => {
+                self.workers.update_capabilities(id, |worker| worker.capacity.cpus = slots.max(1));
+                self.clients.announce_slots(self.workers.slots(), out);
+            }
+            Measurement::MemoryNeeds(needs) => {
+                self.record_memory_needs(now, id, &needs);
+            }
+            Measurement::ResourcesUsed(used) => self.usages.add_function_usage(state, &used),
+            Measurement::Running(load, tasks) => {
+                self.usages.record_worker_report(now, id, load, tasks);
+                self.handle_stragglers(now, state, id);
+            }
+        }
+    }
+
+    /// Gives a worker no further tasks, and has what it keeps moved to others.
+    fn on_worker_draining(&mut self, now: Instant, state: &State, id: WorkerId) {
+        self.workers.update(id, |worker| worker.draining = true);
+        self.workers.expect_replacement(now, id);
+
+        // Idle workers that wanted to leave may now be needed to take over the draining worker's
+        // blobs. Their next heartbeats decide again which can leave.
+        self.workers.leaving.clear();
+        self.workers.refuges.retain(|refuge| *refuge != id);
+
+        self.hand_over_values(state, id);
+        self.blob_handler().replan_worker_blobs(id);
+    }
+
+    /// Tells a worker where it can get a blob, or that the blob will not come.
+    fn find_blob_for_worker(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: WorkerId,
+        blob: BlobRef,
+        use_relay: bool,
+        out: &mut Vec<Action>,
+    ) {
+        // A task would hold its slot while it waits for a blob that nobody can send.
+        let requester = Requester::Worker(id);
+        if self.blobs.notify_source_changed(&self.workers, id, blob.id, out)
+            || self.refuse_lost_blob(now, state, requester, blob.id, out)
+        {
+            return;
+        }
+
+        if !self.blob_handler().try_relay(now, requester, blob, use_relay, out) {
+            self.blob_handler().on_blob_wanted(id, blob, out);
+        }
+    }
+}
+
+/// Proposes to open the batch that a task on `worker` has submitted.
+fn propose_child_call(worker: WorkerId, child: ChildCall, out: &mut Vec<Action>) {
+    let batch = child.batch;
+    let refusal = refusal_reason(&child.spec);
+    out.push(Action::Propose(Command::Call { worker, child }));
+
+    // A refusal can reach the calling task only as an outcome, so the batch is opened and then
+    // stopped.
+    if let Some(message) = refusal {
+        let cause = Cause::Unplaceable { message };
+        let remaining_failure = Failed { cause, worker: None, attempt: None, tries: 0 };
+        out.push(Action::Propose(Command::Stop { batch, remaining_failure }));
     }
 }
