@@ -130,127 +130,166 @@ pub fn run(config: Config) -> BoxFuture<'static, Result<Coordinator, RunError>> 
 }
 
 async fn start(config: Config) -> Result<Coordinator, RunError> {
-    let own = config.identity.subject().clone();
+    // The other coordinators know this one by the name in its certificate.
+    let name = config.identity.subject().name.clone();
     let expected = certificate_name(config.id);
-    if own.name != expected {
-        return Err(RunError::Identity { name: own.name, expected });
+    if name != expected {
+        return Err(RunError::Identity { name, expected });
     }
+
     let directory = DataDirectory::open(&config.dir, &config.identity_dir, config.data_lost)?;
     let endpoint = Endpoint::bind(config.identity.clone(), config.listen)?.open_to_joiners()?;
     let address = endpoint.local_address()?;
     let (threads, _second_thread) = Threads::start().map_err(RunError::Thread)?;
     let segments = Segments::open(&config.dir.join("segments"), config.durability, CACHE_BYTES)
         .map_err(allhands_server::StartError::from)?;
-    let programs_dir = config.dir.join("programs");
+
     let addresses: BTreeMap<u64, HostPort> =
         config.members.iter().map(|(id, place)| (id.0, place.clone())).collect();
-    let peers = QuicPeers::new(endpoint.clone(), config.listen.ip(), addresses.clone());
-    let peers = Arc::new(peers);
-    let nodes: Vec<_> = addresses.keys().copied().filter(|node| *node != config.id.0).collect();
-    let issuing = IntermediateAuthority::load(&config.identity_dir, &config.identity);
-    let issuing = issuing.unwrap_or_else(|error| {
-        tracing::warn!(
-            error = chain(&error),
-            "joining with a token is disabled on this coordinator"
-        );
-        None
-    });
-    let issuing = issuing.map(Arc::new);
-    let (core, core_requests) = mpsc::channel(CORE_REQUESTS_MAX);
-    let raft = RaftConfig {
-        cluster: own.cluster,
-        node: config.id.0,
-        dir: config.dir.join("raft"),
-        durability: config.durability,
-        compaction: Compaction::default(),
-        may_campaign: directory.log_status() != directory::LogStatus::Copying,
-    };
-    // Raft restores the state through the core loop. So the loop starts first, and receives the log
-    // once Raft is running.
-    let (log_sender, log_ready) = tokio::sync::oneshot::channel();
-    let ids = nodes.iter().copied().map(CoordinatorId).collect();
+    let peers = Arc::new(QuicPeers::new(endpoint.clone(), config.listen.ip(), addresses.clone()));
+    let other_ids = addresses.keys().copied().filter(|id| *id != config.id.0).map(CoordinatorId);
+    let others =
+        OtherCoordinators { peers: Arc::clone(&peers) as Arc<dyn Peers>, ids: other_ids.collect() };
+
+    let issuer = load_issuer(&config);
     let history = History::open(config.dir.join("history"), config.id, config.history)
         .map_err(RunError::History)?;
     let parts = ClusteredConfig {
         id: config.id,
         segments: segments.clone(),
-        programs_dir: programs_dir.clone(),
-        others: OtherCoordinators { peers: Arc::clone(&peers) as Arc<dyn Peers>, ids },
+        programs_dir: programs_dir(&config),
+        others,
         identity: config.identity.clone(),
-        issuer: issuing.clone().map(|issuing| issuing as _),
+        issuer: issuer.clone().map(|issuer| issuer as _),
         data_listen: config.data_listen,
         advertised_ip: advertised_ip(&config).await,
-        cache: cache::Config {
-            directory: config.dir.join("cache"),
-            bytes_max: config.cache_bytes,
-            namespace_bytes_max: config.cache_namespace_bytes.unwrap_or(config.cache_bytes),
-            local_store: None,
-        },
+        cache: cache_config(&config),
         recorder: Box::new(history::HistoryRecorder(history.clone())),
     };
+
+    // Raft restores the state through the core loop. So the loop starts first, and receives the log
+    // once Raft is running.
+    let (core, core_requests) = mpsc::channel(CORE_REQUESTS_MAX);
+    let (log_sender, log_ready) = tokio::sync::oneshot::channel();
     let (server, core_loop) = allhands_server::clustered(parts, core_requests, log_ready)?;
     let core_loop = tokio::spawn(core_loop);
+    let raft = raft_config(&config, &directory);
     let node = Node::start(raft, segments.clone(), Arc::clone(&peers), core).await?;
     // Sending fails only if the core loop has stopped, which `Coordinator::stopped` reports.
     let _ = log_sender.send(Arc::new(node.clone()));
+
     let (admission_sender, admission) =
         watch::channel(Admission::Waiting { responding: 1, required: addresses.len() });
-    let copying =
-        tokio::spawn(history::replicate(history.clone(), node.clone(), Arc::clone(&peers)));
     let observer = Observer {
         node: node.clone(),
         server: server.clone(),
         admission: admission.clone(),
         peers: Arc::clone(&peers),
-        history,
+        history: history.clone(),
         dashboard_url: Arc::default(),
         login_tickets: Arc::default(),
         dashboard_connections: Arc::default(),
         identity: config.identity.clone(),
         worker_certificates: WorkerCertificates::default(),
     };
+
+    let copying = tokio::spawn(history::replicate(history, node.clone(), Arc::clone(&peers)));
+    let raising = protocol::raise_while_leading(node.clone(), Arc::clone(&peers), server);
+    let raising = tokio::spawn(raising);
+
+    // Links are served before this coordinator is admitted. The coordinators of a new cluster would
+    // otherwise wait for each other's responses.
+    let acceptor = new_acceptor(&config, &observer, issuer);
+    let accepting = tokio::spawn(acceptor.serve(endpoint.clone(), threads.clone()));
+
+    let followed_peers = Arc::clone(&peers);
+    let members = node.members();
+    let following = tokio::spawn(async move { followed_peers.follow_members(members).await });
+
+    let admission_task =
+        AdmissionTask { node: node.clone(), peers: Arc::clone(&peers), addresses, directory };
+    let admission_task = tokio::spawn(async move { admission_task.run(&admission_sender).await });
+    let renewing = tokio::spawn(renewal::keep_renewed(config.identity, Vec::new()));
+
+    Ok(Coordinator {
+        endpoint,
+        node,
+        peers,
+        segments,
+        observer,
+        admission,
+        admission_task: Mutex::new(admission_task),
+        background_tasks: vec![core_loop, accepting, following, raising, renewing, copying],
+        address,
+        dir: config.dir,
+        threads,
+        _second_thread,
+    })
+}
+
+/// The authority that issues certificates for tokens. A coordinator can do all else without it, so
+/// one that cannot be loaded does not prevent the start.
+fn load_issuer(config: &Config) -> Option<Arc<IntermediateAuthority>> {
+    match IntermediateAuthority::load(&config.identity_dir, &config.identity) {
+        Ok(issuer) => issuer.map(Arc::new),
+        Err(error) => {
+            tracing::warn!(
+                error = chain(&error),
+                "joining with a token is disabled on this coordinator"
+            );
+            None
+        }
+    }
+}
+
+fn programs_dir(config: &Config) -> PathBuf {
+    config.dir.join("programs")
+}
+
+fn cache_config(config: &Config) -> cache::Config {
+    cache::Config {
+        directory: config.dir.join("cache"),
+        bytes_max: config.cache_bytes,
+        namespace_bytes_max: config.cache_namespace_bytes.unwrap_or(config.cache_bytes),
+        local_store: None,
+    }
+}
+
+fn raft_config(config: &Config, data_directory: &DataDirectory) -> RaftConfig {
+    RaftConfig {
+        cluster: config.identity.subject().cluster,
+        node: config.id.0,
+        dir: config.dir.join("raft"),
+        durability: config.durability,
+        compaction: Compaction::default(),
+        // A log that is still being copied may lack entries that this coordinator has acknowledged.
+        may_campaign: data_directory.log_status() != directory::LogStatus::Copying,
+    }
+}
+
+/// Builds what serves incoming links, from the components that `observer` has handles on.
+fn new_acceptor(
+    config: &Config,
+    observer: &Observer,
+    issuer: Option<Arc<IntermediateAuthority>>,
+) -> Acceptor {
+    let Observer { node, server, admission, peers, .. } = observer;
     let peer_service = PeerService {
         observer: observer.clone(),
         node: node.clone(),
-        programs_dir: programs_dir.into(),
+        programs_dir: programs_dir(config).into(),
         server: server.clone(),
         admission: admission.clone(),
     };
     let changer = MembershipChanger {
         node: node.clone(),
-        peers: Arc::clone(&peers),
+        peers: Arc::clone(peers),
         server: server.clone(),
         identity: config.identity.clone(),
         step_lock: Arc::default(),
     };
-    let raising = protocol::raise_while_leading(node.clone(), Arc::clone(&peers), server.clone());
-    let raising = tokio::spawn(raising);
-    let acceptor = Acceptor::new(server, peer_service, changer, issuing, config.programs_max);
-    let accepting = tokio::spawn(acceptor.serve(endpoint.clone(), threads.clone()));
-    let others = Arc::clone(&peers);
-    let members = node.members();
-    let following = tokio::spawn(async move { others.follow_members(members).await });
-    let removal = Arc::clone(&peers);
-    let admission_task = AdmissionTask { node: node.clone(), peers, addresses, directory };
-    let admission_task =
-        Mutex::new(tokio::spawn(async move { admission_task.run(&admission_sender).await }));
-    let renewing = tokio::spawn(renewal::keep_renewed(config.identity, Vec::new()));
-    let background_tasks = vec![core_loop, accepting, following, raising, renewing, copying];
-    let dir = config.dir;
-    Ok(Coordinator {
-        endpoint,
-        node,
-        peers: removal,
-        segments,
-        observer,
-        admission,
-        admission_task,
-        background_tasks,
-        address,
-        dir,
-        threads,
-        _second_thread,
-    })
+
+    Acceptor::new(server.clone(), peer_service, changer, issuer, config.programs_max)
 }
 
 /// The IP address at which other nodes reach this machine. It is the listening address until the

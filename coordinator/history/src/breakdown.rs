@@ -3,6 +3,8 @@
 //! A busy slot's time is attributed to what its task is doing. An idle slot's time is attributed to
 //! the first reason, in the order of [`Cause`], that applies at that moment.
 
+mod texts;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -11,7 +13,6 @@ use allhands_common::wire::history::{Event, QueueReason};
 use allhands_common::wire::record::EndReason;
 
 use crate::concurrent_job::ConcurrentJob;
-use crate::formatting::duration;
 use crate::phase::{Bar, Phase};
 use crate::run::Run;
 use crate::tracks::Tracks;
@@ -216,145 +217,6 @@ impl Cause {
             (Phase::Waiting | Phase::Blocked, _) => Self::Dependencies,
             (Phase::Delayed, _) => Self::ScheduledDelay,
         }
-    }
-
-    pub const fn title(self) -> &'static str {
-        match self {
-            Self::Work => "Tasks ran",
-            Self::Failures => "Tasks ran and failed",
-            Self::Killed => "Tasks were killed",
-            Self::Cancelled => "Tasks ran and were cancelled",
-            Self::FetchingData => "Tasks waited for data",
-            Self::LostWorker => "A worker was lost",
-            Self::UnreadResults => "Slots were idle: the program had unread results",
-            Self::MemoryShortage => "Slots were idle: tasks waited for memory",
-            Self::ResourceShortage => {
-                "Slots were idle: tasks waited for a resource that they requested"
-            }
-            Self::ConcurrencyLimit => "Slots were idle: the n_jobs limit was reached",
-            Self::OtherJobs => "Other jobs were using the slots",
-            Self::ProgramStartup => "Slots were idle: workers were starting the program",
-            Self::ShortTasks => "Slots were idle: tasks finished faster than new ones arrived",
-            Self::QueuedOnWorker => {
-                "Slots were idle: tasks were assigned to a worker but had not started"
-            }
-            Self::NoSuitableWorker => "Slots were idle: no worker could take the tasks",
-            Self::Dependencies => "Slots were idle: tasks waited for other tasks",
-            Self::TooFewTasksLeft => "Slots were idle: too few tasks were left to fill them",
-            Self::ScheduledDelay => "Slots were idle: tasks were scheduled to start later",
-            Self::NothingSubmitted => "Slots were idle: there were no tasks to run",
-        }
-    }
-
-    /// A text that names the tasks or workers concerned, and what would help.
-    pub fn detail(self, run: &Run, tracks: &Tracks<'_>, neighbours: &[ConcurrentJob]) -> String {
-        let bars = || tracks.slots.iter().flat_map(|track| &track.bars);
-        let us = |bar: &Bar<'_>| bar.interval.end - bar.interval.start;
-        let text = match self {
-            Self::Work => "Time spent on useful work.",
-            Self::Failures => "See the errors page for the causes.",
-            Self::Cancelled => "The results of these tasks were no longer needed.",
-            Self::UnreadResults => {
-                "The program has to read the finished results before more tasks start."
-            }
-            Self::MemoryShortage => {
-                "The workers have too little memory to run one of these tasks in every slot. \
-                 Request less memory per task, or add memory."
-            }
-            Self::ResourceShortage => {
-                "These tasks need a resource, and the workers have too little of it to run one task in every slot."
-            }
-            Self::ConcurrencyLimit => {
-                "The call's n_jobs allows fewer tasks at once than there are slots."
-            }
-            Self::OtherJobs => {
-                let most = neighbours.iter().max_by_key(|other| other.slot_us());
-                let name = most.and_then(|other| other.name.as_deref());
-                return format!(
-                    "This job's tasks waited for slots. The largest share was used by {}.",
-                    name.unwrap_or("a job of another user")
-                );
-            }
-            Self::ProgramStartup => {
-                let each = startup_intervals(run, tracks).into_iter();
-                let longest =
-                    each.map(|(worker, during)| (during.end - during.start, worker)).max();
-                let (us, worker) = longest.unwrap_or_default();
-                let worker = run.worker_name(worker);
-                let time = duration(us);
-                return format!("{worker} took {time} to start its first tasks.");
-            }
-            Self::ShortTasks => {
-                let time = duration(mean_attempt_us(run).unwrap_or(0));
-                return format!(
-                    "On average, a worker finished the tasks sent to it in {time}, then waited for \
-                     more. Give each task more to do."
-                );
-            }
-            Self::QueuedOnWorker => {
-                let held = tracks.waits.get(&Phase::Assigned).into_iter().flatten();
-                let Some(longest) = held.max_by_key(|bar| us(bar)) else { return String::new() };
-                let worker = longest.span.stretch.attempt.unwrap_or_default().1;
-                let worker = run.worker_name(worker);
-                let title = run.span_title(longest.span);
-                return format!(
-                    "The task that waited longest to start is {title}: {} on {worker}.",
-                    duration(us(longest))
-                );
-            }
-            Self::NoSuitableWorker => {
-                "The tasks were ready to run. Open a waiting task to see what the workers lack."
-            }
-            Self::Dependencies => "Too few tasks could run at once. More workers would not help.",
-            Self::ScheduledDelay => "Tasks waited for their start delay, or for a retry.",
-            Self::NothingSubmitted if run.has_unrecorded_tasks() => {
-                "This share may be too high: some tasks were not recorded, and their time counts as idle."
-            }
-            Self::NothingSubmitted => "The program had submitted no tasks to run.",
-            Self::Killed => {
-                let killed = bars().find(|bar| bar.phase == Phase::Killed).map(|bar| bar.span);
-                let error = run.errors().find(|(error, _)| {
-                    killed.is_some_and(|span| span.stretch.first_task() == error.task)
-                });
-                error.map_or("See the errors page for the causes.", |(error, _)| &error.cause)
-            }
-            Self::FetchingData => {
-                let mut waited = BTreeMap::<WorkerId, u64>::new();
-                for track in &tracks.slots {
-                    let fetches = track.bars.iter().filter(|bar| bar.phase == Phase::Fetching);
-                    let longest = waited.entry(track.worker).or_default();
-                    *longest = fetches.map(us).sum::<u64>().max(*longest);
-                }
-                waited.retain(|_, us| *us > 0);
-                let others =
-                    if waited.len() > 1 { " Other workers fetched arrays too." } else { "" };
-                let (worker, us) = waited.into_iter().max_by_key(|(_, us)| *us).unwrap_or_default();
-                let worker = run.worker_name(worker);
-                let time = duration(us);
-                return format!(
-                    "{worker} spent {time} fetching the arrays that its tasks read.{others} Give \
-                     a task only the slice that it reads."
-                );
-            }
-            Self::LostWorker => {
-                let (at, worker) = run.worker_losses().next().unwrap_or_default();
-                let worker = run.worker_name(worker);
-                let at = duration(at);
-                return format!(
-                    "{worker} was declared lost {at} into the job. Its tasks were interrupted, and the \
-                     job had fewer slots. Its log may say why."
-                );
-            }
-            Self::TooFewTasksLeft => {
-                let Some(longest) = bars().max_by_key(|bar| us(bar)) else { return String::new() };
-                let title = run.span_title(longest.span);
-                let time = duration(us(longest));
-                return format!(
-                    "The longest task is {title}, with {time}. Split long tasks, or start them first."
-                );
-            }
-        };
-        text.into()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::wire::history::Span;
+use allhands_common::wire::history::{Counts, Span};
 use allhands_history::Run;
 use allhands_history::formatting::{count, short_name};
 use allhands_history::graph::{self, Edge};
@@ -32,95 +32,157 @@ pub(super) struct Params {
 }
 
 pub(super) fn body(run: &Run, params: Params) -> Markup {
-    let job = &run.summary;
-    let functions = &job.functions[..job.functions.len().min(FUNCTIONS_MAX)];
-    if functions.is_empty() {
+    if run.summary.functions.is_empty() {
         return html! { p.quiet { "This job has no tasks." } };
     }
-    let mut nodes: Vec<_> = functions
-        .iter()
-        .map(|(name, counts)| {
-            let others = [
-                (counts.failed, "failed"),
-                (counts.cached, "cached"),
-                (counts.unfinished(), "open"),
-            ];
-            let others = others.iter().filter(|(number, _)| *number > 0);
-            let others: String =
-                others.map(|(number, what)| format!(", {} {what}", count(*number))).collect();
-            Some(Node {
-                title: short_name(name).into(),
-                subtitle: format!(
-                    "{} task{}{others}",
-                    count(counts.tasks),
-                    if counts.tasks == 1 { "" } else { "s" }
-                ),
-                link: query_link(&Params { open: Some(name.clone()), skip: 0 }),
-                is_group: counts.tasks > 1,
-                has_failed: counts.failed > 0,
-                colour: Colour::for_function(run, name),
-            })
-        })
-        .collect();
-    if let Some(Some(last)) = nodes.last_mut().filter(|_| job.functions.len() > FUNCTIONS_MAX) {
-        last.title = "other functions".into();
-        last.subtitle = String::new();
-    }
-    let place = |name: &String| functions.iter().position(|(other, _)| other == name);
-    let places: Vec<_> =
-        run.functions.iter().map(|name| place(name).unwrap_or(nodes.len() - 1)).collect();
-    let node_of = |span: &Span| places.get(span.function as usize).copied();
-    let open = params.open.as_ref().and_then(place);
-    let mut opened: Vec<&Span> = Vec::new();
+
+    let mut diagram = Diagram::by_function(run);
+    let open = params.open.as_deref().and_then(|name| position_of(diagram.functions, name));
     if let Some(open) = open {
-        opened.extend(
-            run.spans_by_task()
-                .filter(|span| span.stretch.counts_as_try() && node_of(span) == Some(open)),
-        );
-        opened.sort_by_key(|span| span.stretch.submitted_at);
-        let all = opened.len();
-        opened = opened.into_iter().skip(params.skip).take(EXPANDED_BOXES_MAX).collect();
-        let skip = Some(params.skip.saturating_add(EXPANDED_BOXES_MAX))
-            .filter(|next| *next < all)
-            .unwrap_or(0);
-        nodes[open] = nodes[open].take().filter(|_| opened.len() < all).map(|node| Node {
-            subtitle: format!("{} more", count((all - opened.len()) as u64)),
-            link: query_link(&Params { skip, ..params }),
-            ..node
-        });
+        diagram.expand(open, params);
     }
-    nodes.extend(opened.iter().map(|span| {
-        let title = run.span_title(span);
-        let link = task_link(job.job, span.stretch.first_task());
-        Some(Node {
-            title,
-            subtitle: state_label(span),
-            link,
-            is_group: false,
-            has_failed: span.stretch.failed_tasks > 0,
-            colour: Colour::for_function(run, run.function_path(span)),
-        })
-    }));
-    let batches = run.spans.iter().filter_map(|span| Some((span.stretch.batch, node_of(span)?)));
-    let batches: BTreeMap<BatchId, usize> = batches.collect();
-    let node = |task: TaskId| {
-        let has = |span: &&Span| {
-            span.stretch.batch == task.batch && span.stretch.range.contains(task.index)
-        };
-        let own = opened.iter().rposition(has).map(|place| functions.len() + place);
-        own.or_else(|| batches.get(&task.batch).copied()).filter(|node| nodes[*node].is_some())
-    };
-    let mut edges = Edges::new();
-    for Edge { from, to, target_count, relation, .. } in graph::edges(run) {
-        if let Some(ends) = node(from).zip(node(to)) {
-            *edges.entry(ends).or_default().entry(relation).or_default() += u64::from(target_count);
-        }
-    }
+    let edges = diagram.edges();
+
     html! {
         p.buttons {
             @if open.is_some() { a.button href="?" data-key="0" { "Group by function" } }
             @else { span.quiet { "Tasks are grouped by function. Click one to open it." } }
         }
-        (draw(&nodes, &edges))
+        (draw(&diagram.nodes, &edges))
+    }
+}
+
+/// The boxes of a run's graph, and which tasks each stands for.
+struct Diagram<'a> {
+    run: &'a Run,
+    /// The functions that get a box. There is at least one.
+    functions: &'a [(String, Counts)],
+    /// A box for each of `functions`, and then one for each of `expanded`. A function has none if
+    /// all its tasks have their own.
+    nodes: Vec<Option<Node>>,
+    /// The position in `nodes` for each of [`Run::functions`].
+    function_nodes: Vec<usize>,
+    /// The spans that have boxes of their own.
+    expanded: Vec<&'a Span>,
+}
+
+impl<'a> Diagram<'a> {
+    /// One box for each function of a run that has tasks.
+    fn by_function(run: &'a Run) -> Self {
+        let all = &run.summary.functions;
+        let functions = &all[..all.len().min(FUNCTIONS_MAX)];
+        let mut nodes: Vec<_> =
+            functions.iter().map(|(name, counts)| Some(function_node(run, name, counts))).collect();
+
+        // The last box then stands for several functions, so its own name and counts would mislead.
+        if all.len() > FUNCTIONS_MAX
+            && let Some(Some(last)) = nodes.last_mut()
+        {
+            last.title = "other functions".into();
+            last.subtitle = String::new();
+        }
+
+        let last = functions.len() - 1;
+        let function_nodes =
+            run.functions.iter().map(|name| position_of(functions, name).unwrap_or(last)).collect();
+        Self { run, functions, nodes, function_nodes, expanded: Vec::new() }
+    }
+
+    /// Gives one page of the tasks in the box `open` their own boxes.
+    fn expand(&mut self, open: usize, params: Params) {
+        let run = self.run;
+        let mut spans: Vec<&Span> = run
+            .spans_by_task()
+            .filter(|span| {
+                span.stretch.counts_as_try() && self.node_of_function(span) == Some(open)
+            })
+            .collect();
+        spans.sort_by_key(|span| span.stretch.submitted_at);
+        let total = spans.len();
+        self.expanded = spans.into_iter().skip(params.skip).take(EXPANDED_BOXES_MAX).collect();
+
+        // The function's box stays for the other tasks. It leads to the next page, and from the
+        // last page back to the first.
+        let hidden = total - self.expanded.len();
+        if hidden == 0 {
+            self.nodes[open] = None;
+        } else if let Some(node) = &mut self.nodes[open] {
+            let next = params.skip.saturating_add(EXPANDED_BOXES_MAX);
+            let skip = if next < total { next } else { 0 };
+            node.subtitle = format!("{} more", count(hidden as u64));
+            node.link = query_link(&Params { skip, ..params });
+        }
+
+        self.nodes.extend(self.expanded.iter().map(|span| Some(span_node(run, span))));
+    }
+
+    fn node_of_function(&self, span: &Span) -> Option<usize> {
+        self.function_nodes.get(span.function as usize).copied()
+    }
+
+    /// Sums up the edges between tasks by the boxes at their ends.
+    fn edges(&self) -> Edges {
+        let spans = self.run.spans.iter();
+        let batch_nodes: BTreeMap<BatchId, usize> = spans
+            .filter_map(|span| Some((span.stretch.batch, self.node_of_function(span)?)))
+            .collect();
+
+        let node_of = |task: TaskId| {
+            // A task that was retried has several boxes, of which the last gets the arrows.
+            let expanded = self.expanded.iter().rposition(|span| {
+                span.stretch.batch == task.batch && span.stretch.range.contains(task.index)
+            });
+            let node = match expanded {
+                Some(position) => self.functions.len() + position,
+                None => *batch_nodes.get(&task.batch)?,
+            };
+            self.nodes[node].is_some().then_some(node)
+        };
+
+        let mut edges = Edges::new();
+        for Edge { from, to, target_count, relation, .. } in graph::edges(self.run) {
+            if let Some(ends) = node_of(from).zip(node_of(to)) {
+                *edges.entry(ends).or_default().entry(relation).or_default() +=
+                    u64::from(target_count);
+            }
+        }
+        edges
+    }
+}
+
+fn position_of(functions: &[(String, Counts)], name: &str) -> Option<usize> {
+    functions.iter().position(|(other, _)| other == name)
+}
+
+/// The box for all tasks of a function.
+fn function_node(run: &Run, name: &str, counts: &Counts) -> Node {
+    let states =
+        [(counts.failed, "failed"), (counts.cached, "cached"), (counts.unfinished(), "open")];
+    let others: String = states
+        .iter()
+        .filter(|(tasks, _)| *tasks > 0)
+        .map(|(tasks, state)| format!(", {} {state}", count(*tasks)))
+        .collect();
+    let plural = if counts.tasks == 1 { "" } else { "s" };
+
+    Node {
+        title: short_name(name).into(),
+        subtitle: format!("{} task{plural}{others}", count(counts.tasks)),
+        link: query_link(&Params { open: Some(name.to_owned()), skip: 0 }),
+        is_group: counts.tasks > 1,
+        has_failed: counts.failed > 0,
+        colour: Colour::for_function(run, name),
+    }
+}
+
+/// The box for one span of an expanded function.
+fn span_node(run: &Run, span: &Span) -> Node {
+    Node {
+        title: run.span_title(span),
+        subtitle: state_label(span),
+        link: task_link(run.summary.job, span.stretch.first_task()),
+        is_group: false,
+        has_failed: span.stretch.failed_tasks > 0,
+        colour: Colour::for_function(run, run.function_path(span)),
     }
 }

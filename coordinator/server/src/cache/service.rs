@@ -3,22 +3,22 @@
 
 mod copy;
 mod log_links;
+mod lookups;
+mod requests;
 mod spools;
 pub(super) mod transfer;
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
-use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
-    CacheKey, CacheLimits, CacheResponse, CacheSelection, CachedFunction, CachedResult, Caching,
-    RUN_PREFIX, key_of,
+    CacheKey, CacheLimits, CacheSelection, CachedFunction, Caching, RUN_PREFIX, key_of,
 };
 use allhands_common::chain::chain;
 use allhands_common::codec;
@@ -26,7 +26,6 @@ use allhands_common::id::{BatchId, BlobId, SegmentId};
 use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::ARITY_MAX;
-use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::Blob;
 use allhands_store::spool::Spool;
 use tokio::sync::mpsc::UnboundedSender;
@@ -36,8 +35,8 @@ use super::large_results::{LargeResultWriter, PendingResult};
 use super::outcomes::HitsBuilder;
 use super::refresh::PendingRefresh;
 use super::stale::StaleCalls;
-use super::table::{Changes, Reader, Removal, Table, function_id};
-use super::{Config, Owner, Request, Rows, ServiceEvent, evict, is_young_enough, statistics};
+use super::table::{Changes, Removal, Table, function_id};
+use super::{Config, Owner, Request, Rows, ServiceEvent, evict};
 use crate::extent::Extent;
 
 /// Published results are written after this long without a request.
@@ -48,10 +47,6 @@ const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
 /// `FLUSH_THRESHOLD_BYTES`. The write blocks requests for about 10 ms.
 const FLUSH_THRESHOLD_RESULTS: usize = 2048;
 const FLUSH_THRESHOLD_BYTES: usize = 4 << 20;
-
-/// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they
-/// are in the log.
-const HIT_BYTES_MAX: usize = 1 << 20;
 
 /// How long statistics stay unwritten if nothing else changes, so that a hit costs no write.
 const STATISTICS_FLUSH_DELAY: Duration = Duration::from_mins(1);
@@ -245,163 +240,6 @@ impl Service {
         self.table.get_or_insert_with(open).clone()
     }
 
-    fn handle(&mut self, request: Request) {
-        match request {
-            Request::LookUp { batch, range, arguments, owner, caching, now_ms } => {
-                let (keys, found) = self.look_up(range, true, &arguments, &owner, &caching, now_ms);
-                // The loop may be gone.
-                _ = self.events.send(ServiceEvent::LookedUp(found.finish(batch, range, keys)));
-            }
-            Request::Peek { batch, range, arguments, owner, caching, now_ms, client, all_hits } => {
-                // Do not count these hits: the regular lookup counts them.
-                let counts = std::mem::take(&mut self.buffered.statistics_deltas);
-                let (_, found) = self.look_up(range, false, &[arguments], &owner, &caching, now_ms);
-                self.buffered.statistics_deltas = counts;
-                let found = found.finish(batch, range, Vec::new());
-                let all = found.hits.covers(range);
-                if all_hits.swap(all, Ordering::Relaxed) && !all {
-                    _ = self.events.send(ServiceEvent::PeekMissed);
-                }
-                for (range, segment) in found.outcomes {
-                    // A disconnected client gets the outcomes when it reconnects.
-                    _ = client.send(ToClient::CacheHits { batch, range, segment: segment.into() });
-                }
-            }
-            Request::Publish {
-                arguments,
-                outcomes,
-                extent,
-                held_blobs,
-                pending_refresh,
-                owner,
-                caching,
-                argument_segment,
-                at_ms,
-                task_us,
-            } => {
-                let publication = Publication {
-                    arguments: &arguments,
-                    outcomes: &outcomes,
-                    extent: extent.as_ref(),
-                    held_blobs: &held_blobs,
-                    argument_segment,
-                    at_ms,
-                    task_us,
-                };
-                self.publish(publication, pending_refresh.as_ref(), &owner, &caching);
-                if !self.buffered.results.is_empty() {
-                    self.pending_refresh.extend(pending_refresh);
-                }
-                let bytes = outcomes.segment.bytes().len();
-                self.unpublished_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            }
-            Request::Invalidate { keys, argument_segment, pending_refresh } => {
-                for key in keys {
-                    if !self.stale_calls.is_stale(&key, argument_segment) {
-                        self.stale_calls.invalidate_before(key, argument_segment);
-                        self.buffer_result(key, None);
-                    }
-                }
-                self.pending_refresh.extend(pending_refresh);
-            }
-            Request::BeginSpool { batch, owner, caching } => {
-                self.begin_spool(batch, &owner, &caching);
-            }
-            Request::EndSpool { batch } => self.end_spool(batch),
-            Request::ListNeededBlobs => {
-                self.flush_and_evict();
-                let needed = self.table().map(|table| table.needed_blobs().unwrap_or_default());
-                self.report_blob_changes(needed.unwrap_or_default(), Vec::new());
-            }
-            Request::Reduce { owner, selection, limits, now_ms, next_segment, responder } => {
-                if let CacheSelection::Call { key, .. } = &selection {
-                    self.stale_calls.invalidate_before(*key, next_segment);
-                }
-                let gone = self.reduce_to_limits(owner.as_deref(), &selection, limits, now_ms);
-                if let Some(responder) = responder {
-                    let failed = |cause| CacheResponse::Failed { cause };
-                    responder.respond(gone.map_or_else(failed, CacheResponse::Evicted));
-                }
-            }
-            Request::Statistics { owner, now_ms, responder } => {
-                // A resumed named run requests statistics before its first call, and they must
-                // include the results left in spools.
-                self.recover_spools(None);
-                self.flush_all();
-                let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
-                let is_theirs = |of: &CachedFunction| owner.as_ref().is_none_or(|o| *o == of.owner);
-                responder.respond(match self.try_table().and_then(read) {
-                    Ok(all) => statistics::summarize(all.into_values().filter(is_theirs), now_ms),
-                    Err(cause) => CacheResponse::Failed { cause },
-                });
-            }
-            Request::Find { owner, keys, now_ms, responder } => {
-                let key_owner = Owner::from_name(&owner);
-                let table = self.table();
-                let reader = table.as_ref().and_then(|table| table.read().ok());
-                let pending = self.large_results.pending();
-                let find = |key| {
-                    let mut buffer = Vec::new();
-                    let found = self.find(
-                        reader.as_ref(),
-                        &pending,
-                        &key_owner.table_key(key),
-                        &mut buffer,
-                    );
-                    let (head, outcome) = found?;
-                    let blobs = outcome.blobs().unwrap_or_default();
-                    Some(CachedResult {
-                        age_ms: now_ms.saturating_sub(head.computed_at_ms),
-                        task_us: head.task_us.into(),
-                        bytes: outcome.inline_bytes()
-                            + blobs.iter().map(|blob| blob.bytes).sum::<u64>(),
-                    })
-                };
-                let found = keys.iter().map(find).collect();
-                drop(pending);
-                responder.respond(CacheResponse::Found(found));
-            }
-            Request::CatchUp { missed } => {
-                self.catches_up = true;
-                if missed {
-                    self.save_catch_up_cursor(Some(Bound::Unbounded));
-                    // `reduce_to_limits` logs its own errors.
-                    _ = self.reduce_to_limits(None, &CacheSelection::All, CacheLimits::NONE, 0);
-                }
-                self.report_catch_up_cursor();
-            }
-            Request::ImportPage(copied) => self.import_page(copied),
-            Request::Transfer(transfer) => self.serve_transfer(transfer),
-            Request::Export { applied, to } => {
-                self.flush_and_evict();
-                if let Some(table) = self.table() {
-                    // The requester may be gone.
-                    _ = to.send((applied, table));
-                }
-            }
-        }
-    }
-
-    /// Finds a result, whether it is written yet or not.
-    fn find<'a>(
-        &'a self,
-        reader: Option<&'a Reader<'_>>,
-        pending: &'a HashMap<CacheKey, PendingResult>,
-        key: &CacheKey,
-        buffer: &'a mut Vec<u8>,
-    ) -> Option<(ResultHeader, Outcome<'a>)> {
-        if let Some(fresh) = self.buffered.results.get(key) {
-            return match reader {
-                Some(reader) => reader.decode(key, fresh.as_ref()?, buffer),
-                None => entry::decode(key, fresh.as_ref()?),
-            };
-        }
-        match pending.get(key) {
-            Some(PendingResult { encoded, .. }) => entry::decode(key, encoded),
-            None => reader?.get(key, buffer),
-        }
-    }
-
     fn register_function(&mut self, owner: &str, caching: &Caching) -> u64 {
         let id = function_id(owner, caching);
         if caching.namespace.starts_with(RUN_PREFIX) {
@@ -416,85 +254,6 @@ impl Service {
             ..CachedFunction::default()
         });
         id
-    }
-
-    /// Looks up the tasks in `range`. Results that need blobs are hits only if `allow_blobs` is
-    /// set.
-    fn look_up(
-        &mut self,
-        range: TaskRange,
-        allow_blobs: bool,
-        arguments: &[Rows],
-        owner: &str,
-        caching: &Caching,
-        now_ms: u64,
-    ) -> (Vec<Option<CacheKey>>, HitsBuilder) {
-        let id = self.register_function(owner, caching);
-        let table = self.table();
-        let reader = table.as_ref().and_then(|table| table.read().ok());
-        let pending = self.large_results.pending();
-        let key_owner = Owner::from_name(owner);
-        let mut keys = vec![None; range.len() as usize];
-        let mut found = HitsBuilder::default();
-        let mut used = Vec::new();
-        let mut buffer = Vec::new();
-        let mut hits = 0;
-        let mut misses = 0;
-        let mut saved_us = 0;
-        for (index, key) in arguments.iter().flat_map(task_keys) {
-            if found.total_bytes >= HIT_BYTES_MAX {
-                keys.truncate((index - range.start) as usize);
-                break;
-            }
-            let key = key_owner.table_key(&key);
-            if let Some(slot) = keys.get_mut((index - range.start) as usize) {
-                *slot = Some(key);
-            }
-            let result = self.find(reader.as_ref(), &pending, &key, &mut buffer);
-            let result = result
-                .filter(|(head, _)| !caching.refresh && is_young_enough(caching, head, now_ms));
-            let needs = result.and_then(|(_, outcome)| outcome.blobs());
-            let is_there = needs.is_some_and(|needs| {
-                needs.is_empty()
-                    || allow_blobs && self.provide_blobs(reader.as_ref(), needs, index, &mut found)
-            });
-            let Some((head, outcome)) = result.filter(|_| is_there) else {
-                misses += u64::from(!caching.refresh);
-                continue;
-            };
-            found.push(index, outcome);
-            hits += 1;
-            saved_us += u64::from(head.task_us);
-            if head.last_used_hour < hour_of(now_ms) {
-                used.push(key);
-            }
-        }
-        drop(pending);
-        let count = self.buffered.statistics_deltas.entry(id).or_default();
-        count.hits += hits;
-        count.misses += misses;
-        count.saved_us += saved_us;
-        count.last_used_ms = count.last_used_ms.max(now_ms);
-        self.buffered.last_used.extend(used.into_iter().map(|key| (key, hour_of(now_ms))));
-        self.oldest_statistics_at.get_or_insert_with(Instant::now);
-        (keys, found)
-    }
-
-    /// Makes the blobs of a hit available to its caller. Returns `false` if they are gone.
-    fn provide_blobs(
-        &self,
-        reader: Option<&Reader<'_>>,
-        needs: Vec<BlobRef>,
-        index: u32,
-        found: &mut HitsBuilder,
-    ) -> bool {
-        let Some(local_store) = &self.config.local_store else {
-            // The leader knows which workers have the blobs.
-            found.needed_blobs.push((index, needs.into_iter().map(|blob| blob.id).collect()));
-            return true;
-        };
-        let lent = local_store.store().and_then(|store| reader?.load_blobs(&needs, &store));
-        lent.map(|lent| found.held_blobs.extend(lent)).is_some()
     }
 
     fn publish(

@@ -22,46 +22,12 @@ use crate::shell::proposals::{OversizedCommand, Urgency};
 impl Shell {
     pub(crate) fn run_action(&mut self, action: Action) {
         match action {
-            Action::Propose(mut command) => {
-                if let Command::LeaveWorker { worker } = &command {
-                    self.log_worker_departure(*worker);
-                }
-                if let Command::CloseSession { session } | Command::ParkSession { session } =
-                    &command
-                {
-                    self.record_exit(*session);
-                }
-                if let Command::OpenJob { .. } = &command {
-                    self.correct_clock_drift();
-                }
-                if let Command::Finish { at_ms, .. } = &mut command {
-                    *at_ms = wall_clock_ms();
-                }
-                let urgency = self.urgency(&command);
-                if let Err(oversized) = self.proposals.push(self.now(), command, urgency) {
-                    self.refuse_oversized(oversized);
-                }
-            }
-            Action::Welcome { worker } => {
-                let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
-                self.links.send_to_worker(worker, ToWorker::Registered { term });
-                let revoked: Vec<_> = self.state.trust.revoked().collect();
-                if !revoked.is_empty() {
-                    self.links.send_to_worker(worker, ToWorker::Revoked(revoked));
-                }
-                self.send_grants(worker, self.state.grants());
-                self.links.send_jobs([worker], self.state.jobs.keys());
-                self.enable_worker_features(worker);
-            }
-            Action::Order { worker, message_number, mut orders } => {
-                let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
-                for order in &mut orders {
-                    self.attach_segment_bytes(order);
-                }
-                self.links.send_to_worker(
-                    worker,
-                    ToWorker::Orders { term, number: message_number, orders },
-                );
+            Action::Propose(command) => self.propose_for_dispatcher(command),
+
+            // Messages to workers.
+            Action::Welcome { worker } => self.welcome_worker(worker),
+            Action::Order { worker, message_number, orders } => {
+                self.send_orders(worker, message_number, orders);
             }
             Action::SendHolders { worker, blob, holders } => {
                 self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
@@ -69,60 +35,123 @@ impl Shell {
             Action::SourceChanged { worker, blob, path } => {
                 self.links.send_to_worker(worker, ToWorker::SourceChanged { blob, path });
             }
-            Action::Relay { to, blob, from, clients } => self.relay_blob(to, blob, from, clients),
-            Action::Rescue { blob, from } => self.rescue_blob(blob, from),
-            Action::ServeRescued { to, blob } => self.serve_rescued(to, blob),
-            Action::SendAwaited { session, awaited } => {
-                let owner = self
-                    .state
-                    .sessions
-                    .get(&session)
-                    .map(|session_state| session_state.owner.as_str());
-                let reply =
-                    awaited.into_iter().map(|of| self.read_awaited_outcome(of, owner)).collect();
-                self.links.send_to_session(session, ToClient::AwaitedOutcomes(reply));
-            }
-            Action::SendToClient { session, message } => {
-                if let ToClient::JobAttached { job, has_more: false, .. } = message {
-                    self.send_job_outputs(session, job);
-                }
-                self.links.send_to_session(session, message);
+            Action::BlobLost { worker, blob } => {
+                self.links.send_to_worker(worker, ToWorker::BlobLost(blob));
             }
             Action::WantValues { worker, ids } => {
                 self.links.send_to_worker(worker, ToWorker::WantValues(ids));
             }
-            Action::SendValue { to, id, segment } => self.send_stored_value(to, id, segment),
+            Action::WantInventory { worker } => {
+                self.links.send_to_worker(worker, ToWorker::WantInventory);
+            }
             Action::MayLeave { worker } => {
                 if self.state.features().resident_values {
                     self.links.send_to_worker(worker, ToWorker::MayLeave);
                 }
             }
-            Action::BlobLost { worker, blob } => {
-                self.links.send_to_worker(worker, ToWorker::BlobLost(blob));
+
+            // Messages to clients.
+            Action::SendToClient { session, message } => {
+                // The client may read outcomes after the last `JobAttached`, and must know by then
+                // which files they may write.
+                if let ToClient::JobAttached { job, has_more: false, .. } = message {
+                    self.send_job_outputs(session, job);
+                }
+                self.links.send_to_session(session, message);
             }
-            Action::WantInventory { worker } => {
-                self.links.send_to_worker(worker, ToWorker::WantInventory);
+            Action::DeliverOutcomes { session, batch, sequence, outcome, is_last } => {
+                let message = self.outcomes_message(batch, sequence, outcome, is_last);
+                self.links.send_to_session(session, message);
             }
+            Action::SendAwaited { session, awaited } => {
+                self.send_awaited_outcomes(session, awaited)
+            }
+
+            // Data that passes through this coordinator.
+            Action::Relay { to, blob, from, clients } => self.relay_blob(to, blob, from, clients),
+            Action::Rescue { blob, from } => self.rescue_blob(blob, from),
+            Action::ServeRescued { to, blob } => self.serve_rescued(to, blob),
+            Action::SendValue { to, id, segment } => self.send_stored_value(to, id, segment),
+
+            // The result cache.
             Action::LookUpInCache { batch, range } => self.queue_cache_lookup(batch, range),
             Action::ShareOutcome { source, recipients } => self.share_outcome(source, recipients),
             Action::FinishWithArgument { task, is_cached } => {
-                self.finish_with_argument(task, is_cached)
-            }
-            Action::DeliverOutcomes { session, batch, sequence, outcome, is_last } => {
-                let message = match self.outcome_bytes(outcome) {
-                    Ok(segment) => {
-                        let range = outcome.tasks;
-                        let segment = segment.into();
-                        ToClient::Outcomes { batch, sequence, range, segment, is_last }
-                    }
-                    Err(reason) => {
-                        let segment = outcome.segment;
-                        ToClient::SegmentUnreadable { batch, segment, reason }
-                    }
-                };
-                self.links.send_to_session(session, message);
+                self.finish_with_argument(task, is_cached);
             }
         }
+    }
+
+    /// Queues a command of the dispatcher for the log.
+    fn propose_for_dispatcher(&mut self, mut command: Command) {
+        // The dispatcher can neither log, nor write the history, nor read the wall clock.
+        match &mut command {
+            Command::LeaveWorker { worker } => self.log_worker_departure(*worker),
+            Command::CloseSession { session } | Command::ParkSession { session } => {
+                self.record_exit(*session);
+            }
+            Command::OpenJob { .. } => self.correct_clock_drift(),
+            Command::Finish { at_ms, .. } => *at_ms = wall_clock_ms(),
+            _ => {}
+        }
+
+        let urgency = self.urgency(&command);
+        if let Err(oversized) = self.proposals.push(self.now(), command, urgency) {
+            self.refuse_oversized(oversized);
+        }
+    }
+
+    /// Confirms a worker's registration.
+    fn welcome_worker(&mut self, worker: WorkerId) {
+        let Some(term) = self.term() else { return };
+        self.links.send_to_worker(worker, ToWorker::Registered { term });
+
+        // Workers hear of these when they change, which this one may have missed.
+        let revoked: Vec<_> = self.state.trust.revoked().collect();
+        if !revoked.is_empty() {
+            self.links.send_to_worker(worker, ToWorker::Revoked(revoked));
+        }
+        self.send_grants(worker, self.state.grants());
+        self.links.send_jobs([worker], self.state.jobs.keys());
+
+        self.enable_worker_features(worker);
+    }
+
+    fn send_orders(&mut self, worker: WorkerId, number: u64, mut orders: Vec<Order>) {
+        let Some(term) = self.term() else { return };
+
+        for order in &mut orders {
+            self.attach_segment_bytes(order);
+        }
+        self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
+    }
+
+    /// The message that delivers an outcome segment. If that cannot be read, the client is told so,
+    /// since it would otherwise wait for ever.
+    fn outcomes_message(
+        &self,
+        batch: BatchId,
+        sequence: u32,
+        outcome: OutcomeSegment,
+        is_last: bool,
+    ) -> ToClient {
+        match self.outcome_bytes(outcome) {
+            Ok(bytes) => {
+                let range = outcome.tasks;
+                ToClient::Outcomes { batch, sequence, range, segment: bytes.into(), is_last }
+            }
+            Err(reason) => ToClient::SegmentUnreadable { batch, segment: outcome.segment, reason },
+        }
+    }
+
+    fn send_awaited_outcomes(&mut self, session: SessionId, awaited: Vec<Awaited>) {
+        // A client may name any task, but gets only the outcomes of its owner's jobs.
+        let session_state = self.state.sessions.get(&session);
+        let owner = session_state.map(|session_state| session_state.owner.as_str());
+
+        let replies = awaited.into_iter().map(|awaited| self.read_awaited_outcome(awaited, owner));
+        let message = ToClient::AwaitedOutcomes(replies.collect());
+        self.links.send_to_session(session, message);
     }
 
     fn urgency(&mut self, command: &Command) -> Urgency {

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
-use allhands_common::wire::admin::AdminRequest;
+use allhands_common::id::SessionId;
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::driver::Scope;
 use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::Requester as Reader;
 use allhands_scheduler::{Command, Event};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::oneshot;
 
 use super::proposals::Urgency;
 use super::{LinkEvent, Shell};
@@ -18,98 +22,115 @@ use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::ClientUp { link, owner, scope, out: outgoing } => {
-                self.announce_leader(|term, leader| {
-                    let _ = outgoing.send(ToClient::Leader { term, leader });
-                });
-                if !self.members.coordinators.is_empty() {
-                    let _ = outgoing.send(ToClient::Members(self.members.clone()));
-                }
-                let last_calls_all_hit = Arc::default();
-                let new = ConnectedClient {
-                    owner,
-                    scope,
-                    outgoing,
-                    attach_message: None,
-                    session: None,
-                    attached_term: None,
-                    last_calls_all_hit,
-                };
-                self.links.clients.insert(link, new);
+            LinkEvent::ClientUp { link, owner, scope, out } => {
+                self.on_client_up(link, owner, scope, out);
             }
-            LinkEvent::WorkerUp { link, node: node_name, out: outgoing } => {
-                self.announce_leader(|term, leader| {
-                    let _ = outgoing.send(ToWorker::Leader { term, leader });
-                });
-                if !self.members.coordinators.is_empty() {
-                    let _ = outgoing.send(ToWorker::Members(self.members.clone()));
-                }
-                let new = ConnectedWorker {
-                    node_name,
-                    outgoing,
-                    address: None,
-                    partial_inventory: Vec::new(),
-                    pending_registration: None,
-                    worker: None,
-                    registered_term: None,
-                };
-                self.links.workers.insert(link, new);
-            }
+            LinkEvent::WorkerUp { link, node, out } => self.on_worker_up(link, node, out),
             LinkEvent::Client { link, message } => self.handle_client_message(link, message),
             LinkEvent::Worker { link, message } => self.handle_worker_message(link, message),
             LinkEvent::Down { link } => self.on_link_down(link),
-            LinkEvent::Admin { requester, request: AdminRequest::Cache(request), response }
-                if self.is_leader() =>
-            {
-                self.respond_about_cache(&requester, None, request, response);
-            }
-            LinkEvent::Admin {
-                requester,
-                request: AdminRequest::CacheOfOwner { owner, request },
-                response,
-            } if self.is_leader() => {
-                self.respond_about_cache(&requester, Some(owner), request, response);
-            }
-            LinkEvent::Admin {
-                requester,
-                request: AdminRequest::TransferCache(request),
-                response,
-            } if self.is_leader() => {
-                self.serve_cache_transfer(&requester, request, response);
-            }
-            LinkEvent::Admin { requester: Requester::Owner(owner), request, response } => {
-                _ = response.send(self.respond_to_owner(owner, request));
-            }
-            LinkEvent::Admin {
-                requester: Requester::Operator(name),
-                request: AdminRequest::ChangeTrust(change),
-                response,
-            } if self.is_leader() => {
-                self.change_trust(&name, change, response);
+
+            LinkEvent::Admin { requester, request, response } => {
+                self.route_admin_request(requester, request, response);
             }
             LinkEvent::Driver { scope, report, response } => {
                 self.handle_driver_report(scope, report, response);
             }
             LinkEvent::Join { request, response } => self.handle_join_request(&request, response),
-            LinkEvent::RaiseProtocol { protocol } => {
-                if self.dispatcher.is_some() && protocol > self.state.protocol {
-                    // The result can be ignored: the command is small, and the request is repeated
-                    // until it takes effect.
-                    _ = self.proposals.push(
-                        self.now(),
-                        Command::RaiseProtocol { protocol },
-                        Urgency::Awaited,
-                    );
-                }
-            }
-            LinkEvent::Admin { requester: Requester::Operator(name), request, response } => {
-                let reply = self.respond_to_operator(name, request);
-                // The operator may have given up.
-                let _ = response.send(reply);
-            }
+            LinkEvent::RaiseProtocol { protocol } => self.propose_protocol(protocol),
             LinkEvent::ExportCache { to } => {
                 self.cache.send(Request::Export { applied: self.state.last_applied, to });
             }
+        }
+    }
+
+    fn on_client_up(
+        &mut self,
+        id: LinkId,
+        owner: String,
+        scope: Option<Scope>,
+        outgoing: UnboundedSender<ToClient>,
+    ) {
+        // The client may know only this coordinator, and must be able to find the leader.
+        self.announce_leader(|term, leader| {
+            _ = outgoing.send(ToClient::Leader { term, leader });
+        });
+        if !self.members.coordinators.is_empty() {
+            _ = outgoing.send(ToClient::Members(self.members.clone()));
+        }
+
+        let client = ConnectedClient {
+            owner,
+            scope,
+            outgoing,
+            attach_message: None,
+            session: None,
+            attached_term: None,
+            last_calls_all_hit: Arc::default(),
+        };
+        self.links.clients.insert(id, client);
+    }
+
+    fn on_worker_up(&mut self, id: LinkId, node_name: String, outgoing: UnboundedSender<ToWorker>) {
+        // The worker may know only this coordinator, and must be able to find the leader.
+        self.announce_leader(|term, leader| {
+            _ = outgoing.send(ToWorker::Leader { term, leader });
+        });
+        if !self.members.coordinators.is_empty() {
+            _ = outgoing.send(ToWorker::Members(self.members.clone()));
+        }
+
+        let worker = ConnectedWorker {
+            node_name,
+            outgoing,
+            address: None,
+            partial_inventory: Vec::new(),
+            pending_registration: None,
+            worker: None,
+            registered_term: None,
+        };
+        self.links.workers.insert(id, worker);
+    }
+
+    fn route_admin_request(
+        &mut self,
+        requester: Requester,
+        request: AdminRequest,
+        response: oneshot::Sender<AdminResponse>,
+    ) {
+        let is_leader = self.is_leader();
+        match (requester, request) {
+            // The loop must not wait for the cache or the log, so these are answered later.
+            (requester, AdminRequest::Cache(request)) if is_leader => {
+                self.respond_about_cache(&requester, None, request, response);
+            }
+            (requester, AdminRequest::CacheOfOwner { owner, request }) if is_leader => {
+                self.respond_about_cache(&requester, Some(owner), request, response);
+            }
+            (requester, AdminRequest::TransferCache(request)) if is_leader => {
+                self.serve_cache_transfer(&requester, request, response);
+            }
+            (Requester::Operator(name), AdminRequest::ChangeTrust(change)) if is_leader => {
+                self.change_trust(&name, change, response);
+            }
+
+            // Sending fails only if the requester has given up.
+            (Requester::Owner(owner), request) => {
+                _ = response.send(self.respond_to_owner(owner, request));
+            }
+            (Requester::Operator(name), request) => {
+                _ = response.send(self.respond_to_operator(name, request));
+            }
+        }
+    }
+
+    /// Proposes to raise the cluster's protocol, if this node leads.
+    fn propose_protocol(&mut self, protocol: u16) {
+        if self.is_leader() && protocol > self.state.protocol {
+            // The result can be ignored: the command is small, and the request is repeated until it
+            // takes effect.
+            let command = Command::RaiseProtocol { protocol };
+            _ = self.proposals.push(self.now(), command, Urgency::Awaited);
         }
     }
 
@@ -120,87 +141,103 @@ impl Shell {
             link.attach_message = Some(message);
             return self.attach_client(id);
         }
+
         let session = link.session;
-        let term = link.attached_term;
+        let is_attached = link.attached_term.is_some();
         let owner = link.owner.clone();
-        let out = link.outgoing.clone();
+        let outgoing = link.outgoing.clone();
         let all_hits = Arc::clone(&link.last_calls_all_hit);
-        if term.is_some() {
+
+        if is_attached {
+            // A driver's credential allows less than its owner may do, so check it before anything
+            // is answered from the cache.
             if let Some(scope) = link.scope.clone()
                 && let Err(refusal) = self.check_scope(&scope, &message)
             {
-                _ = out.send(*refusal);
+                _ = outgoing.send(*refusal);
                 return;
             }
-            self.peek_cache(&owner, &message, &out, all_hits);
+            self.peek_cache(&owner, &message, &outgoing, all_hits);
         }
-        match &message {
-            // Followers accept programs too.
+
+        match message {
+            // Followers accept programs too, so these messages need no attached client.
+            FromClient::Program(program) => self.handle_program_offer(id, program),
+            FromClient::OfferCompression { program, earlier } => {
+                self.enable_upload_compression(id, program, &earlier);
+            }
             FromClient::ProgramPiece { program, piece, bytes } => {
                 // On a slow link the client's heartbeats queue behind its chunks, so each chunk
                 // counts as a heartbeat.
-                if let (Some(session), Some(_)) = (session, term) {
-                    self.events.push(Event::Client {
-                        session,
-                        owner,
-                        message: FromClient::Heartbeat,
-                    });
+                if is_attached && let Some(session) = session {
+                    let message = FromClient::Heartbeat;
+                    self.events.push(Event::Client { session, owner, message });
                 }
-                return self.receive_program_piece(id, *program, *piece, bytes.bytes.clone());
+                self.receive_program_piece(id, program, piece, bytes.bytes);
             }
-            FromClient::Program(program) => return self.handle_program_offer(id, program.clone()),
-            FromClient::OfferCompression { program, earlier } => {
-                return self.enable_upload_compression(id, *program, earlier);
-            }
-            FromClient::OpenJob { program, .. } if term.is_some() => {
-                self.request_program(id, program.clone());
-            }
-            FromClient::OpenJob { .. } => {}
-            FromClient::QueryCache { request, query } if term.is_some() => {
-                let request = *request;
+
+            FromClient::QueryCache { request, query } if is_attached => {
                 let responder = Responder::new(move |response| {
-                    _ = out.send(ToClient::CacheResponse { request, response });
+                    _ = outgoing.send(ToClient::CacheResponse { request, response });
                 });
-                return self.handle_cache_request(Some(owner), query.clone(), responder);
+                self.handle_cache_request(Some(owner), query, responder);
             }
-            FromClient::QueryCache { .. } => {}
-            FromClient::WantRelay { worker } => {
-                if let Some(session) = session {
-                    self.arrange_relay(session, worker.clone());
+
+            message => {
+                let Some(session) = session else { return };
+                self.serve_session(id, session, is_attached, &owner, &message);
+                if is_attached {
+                    self.events.push(Event::Client { session, owner, message });
                 }
             }
-            FromClient::Arguments(worker, arguments) => {
-                if let Some(from) = session {
-                    self.forward_arguments(from, *worker, arguments.clone());
-                }
-            }
-            FromClient::Tree(to, received) => {
-                if let Some(from) = session {
-                    self.forward_to_workers(from, *to, received);
-                }
-            }
-            FromClient::FilterAnswer(worker, answer) => {
-                if session.is_some() {
-                    self.links.send_to_worker(*worker, ToWorker::FilterAnswer(*answer));
-                }
-            }
-            FromClient::Reader(FromReader::WantAddress(of)) => {
-                if let Some(it) = session {
-                    self.send_worker_address(Reader::Session(it), *of);
-                }
-            }
-            FromClient::WantWorker => {
-                if let Some(session) = session {
-                    self.suggest_worker(session);
+        }
+    }
+
+    /// Does the shell's part for a message that the dispatcher gets too, if the client is attached.
+    fn serve_session(
+        &mut self,
+        id: LinkId,
+        session: SessionId,
+        is_attached: bool,
+        owner: &str,
+        message: &FromClient,
+    ) {
+        match message {
+            FromClient::OpenJob { program, .. } => {
+                if is_attached {
+                    self.request_program(id, program.clone());
                 }
             }
             FromClient::ExpectedTasks(_) | FromClient::Exit(_) | FromClient::Detach => {
-                if let (Some(session), Some(_)) = (session, term) {
-                    self.handle_program_report(session, &owner, &message);
+                if is_attached {
+                    self.handle_program_report(session, owner, message);
                 }
             }
+
+            // These are for workers, or ask how to reach one.
+            FromClient::Arguments(worker, arguments) => {
+                self.forward_arguments(session, *worker, arguments.clone());
+            }
+            FromClient::Tree(worker, received) => {
+                self.forward_to_workers(session, *worker, received);
+            }
+            FromClient::FilterAnswer(worker, answer) => {
+                self.links.send_to_worker(*worker, ToWorker::FilterAnswer(*answer));
+            }
+            FromClient::WantWorker => self.suggest_worker(session),
+            FromClient::WantRelay { worker } => self.arrange_relay(session, worker.clone()),
+            FromClient::Reader(FromReader::WantAddress(worker)) => {
+                self.send_worker_address(Reader::Session(session), *worker);
+            }
+
+            // `handle_client_message` deals with these.
             FromClient::Attach { .. }
-            | FromClient::Heartbeat
+            | FromClient::Program(_)
+            | FromClient::OfferCompression { .. }
+            | FromClient::ProgramPiece { .. }
+            | FromClient::QueryCache { .. } => {}
+            // These are only for the dispatcher.
+            FromClient::Heartbeat
             | FromClient::OpenBatch { .. }
             | FromClient::Append { .. }
             | FromClient::Seal { .. }
@@ -227,9 +264,6 @@ impl Shell {
             | FromClient::Dropped { .. }
             | FromClient::Recovery(_)
             | FromClient::Lease(_) => {}
-        }
-        if let (Some(session), Some(_)) = (session, term) {
-            self.events.push(Event::Client { session, owner, message });
         }
     }
 
