@@ -1,56 +1,26 @@
 //! The texts of [`Error`](super::Error).
 
 use std::fmt;
+use std::time::Duration;
 
+use allhands_common::id::{BlobId, JobId};
 use allhands_common::limit::JOB_BLOBS_MAX;
 use allhands_common::wire::client::Placement;
 use allhands_variables::{ALLHANDS_CLUSTER, ALLHANDS_IDENTITY};
 
-use super::{Kind, may_connect_later};
+use super::{Kind, NoLink, may_connect_later};
 use crate::language::rust_or_python;
 
 /// The maximum number of blobs that one error lists.
 const LISTED_BLOBS_MAX: usize = 4;
 
-/// Describes why a blob was not stored on workers in time.
-fn placement_text(placement: &Placement) -> &str {
-    match placement {
-        Placement::Kept => "the data arrived late, and is stored now",
-        Placement::Coming => "the data was still being copied to a worker",
-        Placement::NoWorker => {
-            "no worker is available to store the data (start one with `allhands worker`)"
-        }
-        Placement::Refused(why) => why,
-        Placement::Lost => {
-            "no copy is left: the data's source file was changed, or the worker that stored the \
-             data was lost"
-        }
-        Placement::TooMany => {
-            "the job uses more arrays and large arguments than the cluster stores for one job"
-        }
-    }
-}
-
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // Finding or starting a cluster.
             Self::NoCluster { causes } => {
                 f.write_str("no cluster: ")?;
-                let text =
-                    |at: usize| Some(causes.get(at)?.1.as_ref().map(|cause| cause.cause.as_str()));
-                for (at, (address, _)) in causes.iter().enumerate() {
-                    // Addresses with the same error are listed together, as happens when their
-                    // gateway fails.
-                    if text(at) == text(at + 1) {
-                        write!(f, "{address}, ")?;
-                        continue;
-                    }
-                    let gap = if at + 1 == causes.len() { "" } else { "; " };
-                    let cause = text(at)
-                        .flatten()
-                        .unwrap_or("the coordinator is reachable, but is not the leader");
-                    write!(f, "{address}: {cause}{gap}")?;
-                }
+                write_link_errors(f, causes)?;
                 f.write_str(match may_connect_later(causes) {
                     true => {
                         ". Check that the coordinators run (`allhands status`) and that \
@@ -103,6 +73,8 @@ impl fmt::Display for Kind {
                 "the embedded cluster has ended, so its unfinished calls are lost: {cause}. The \
                  next call on the default cluster starts a new one"
             ),
+
+            // Requests that have failed or were refused.
             Self::LocalResource { what, cause } => write!(f, "cannot {what}: {cause}"),
             Self::Files { cause } => {
                 write!(f, "cannot send the program's files to the workers: {cause}")
@@ -114,25 +86,10 @@ impl fmt::Display for Kind {
             Self::Cache { cause } => {
                 write!(f, "a request to the result cache failed: {cause}")
             }
-            Self::Leaderless { waited, reached: false, fatal_error } => {
-                write!(
-                    f,
-                    "this program has reached no coordinator for {:.1} s, so the call was \
-                     abandoned: check this machine's network and `allhands status`, then run the \
-                     call again",
-                    waited.as_secs_f64()
-                )?;
-                fatal_error.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
-            }
-            Self::Leaderless { waited, reached: true, fatal_error } => {
-                write!(
-                    f,
-                    "the cluster has had no leader for {:.1} s, so the call was abandoned: check \
-                     that a majority of the coordinators run and reach one another (`allhands \
-                     status`), then run the call again",
-                    waited.as_secs_f64()
-                )?;
-                fatal_error.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
+
+            // Calls whose cluster or session is gone.
+            Self::Leaderless { waited, reached, fatal_error } => {
+                write_leaderless(f, *waited, *reached, fatal_error.as_deref())
             }
             Self::Expired => write!(
                 f,
@@ -156,8 +113,11 @@ impl fmt::Display for Kind {
                 "the program's cluster session has ended: its calls and arrays cannot be used \
                  after `allhands.shutdown()`",
             )),
+
+            // Arrays and handles.
             Self::Shape(what) => f.write_str(what),
             Self::Data => f.write_str("cannot access a shared array"),
+            Self::Blob(cause) => cause.fmt(f),
             Self::HandleBeforeConnect => f.write_str(
                 "cannot send a memory-mapped file to the remote cluster: the call that uses the \
                  file was created before the program connected; create such calls after \
@@ -187,6 +147,8 @@ impl fmt::Display for Kind {
                 "execution {execution} belongs to cluster {cluster}, but is passed to a call on \
                  another cluster: pass the execution's result instead"
             ),
+
+            // Detached jobs.
             Self::EmbeddedJob => f.write_str(
                 "a detached job needs a cluster that outlives this process, but the cluster in \
                  use is embedded in the process: start a separate cluster (`allhands dev`), and \
@@ -203,38 +165,121 @@ impl fmt::Display for Kind {
                 "a detached job cannot use more than {JOB_BLOBS_MAX} shared arrays and large \
                  arguments (over 1 MiB) in total: combine several into one array"
             ),
-            Self::Unplaced { job, blobs } => {
-                write!(
-                    f,
-                    "the program detached from job {job} before workers had stored {} of the job's \
-                     inputs (arrays, large arguments or files), so tasks may fail",
-                    blobs.len()
-                )?;
-                for (blob, placement) in blobs.iter().take(LISTED_BLOBS_MAX) {
-                    write!(f, "; input {blob}: {}", placement_text(placement))?;
-                }
-                let more = blobs.len().saturating_sub(LISTED_BLOBS_MAX);
-                if more > 0 {
-                    write!(f, "; and {more} more")?;
-                }
-                write!(f, ". See `allhands blobs`; `allhands cancel {job}` ends the job")
-            }
+            Self::Unplaced { job, blobs } => write_unplaced(f, *job, blobs),
             Self::ForeignJob { job } => write!(
                 f,
                 "job {job} was opened by another process, and only that process can submit calls \
                  to it: open another detached job"
             ),
+
+            // What tasks do, and what they depend on.
             Self::InTask(why) => f.write_str(why),
             Self::TooManyDependencies { function, named, limit } => write!(
                 f,
                 "the call of {function} depends on {named} executions (other tasks), but the \
                  limit is {limit}: add intermediate tasks that each combine some of the results"
             ),
-            Self::Blob(cause) => cause.fmt(f),
             Self::NoTask => f.write_str(
                 "cannot store a shared array from a thread that a task has spawned: call `put` on \
                  the task's own thread",
             ),
+        }
+    }
+}
+
+/// Lists the addresses of the coordinators, and why each was of no use.
+fn write_link_errors(
+    f: &mut fmt::Formatter<'_>,
+    links: &[(String, Option<NoLink>)],
+) -> fmt::Result {
+    let mut links = links.iter().peekable();
+    while let Some((address, error)) = links.next() {
+        let cause = link_error_text(error.as_ref());
+        match links.peek() {
+            // Addresses with the same error are listed together, as happens when their gateway
+            // fails.
+            Some((_, next)) if link_error_text(next.as_ref()) == cause => write!(f, "{address}, ")?,
+            Some(_) => write!(f, "{address}: {cause}; ")?,
+            None => write!(f, "{address}: {cause}")?,
+        }
+    }
+    Ok(())
+}
+
+fn link_error_text(error: Option<&NoLink>) -> &str {
+    match error {
+        Some(error) => &error.cause,
+        None => "the coordinator is reachable, but is not the leader",
+    }
+}
+
+fn write_leaderless(
+    f: &mut fmt::Formatter<'_>,
+    waited: Duration,
+    has_reached_coordinator: bool,
+    fatal_error: Option<&str>,
+) -> fmt::Result {
+    // If no coordinator responds, the fault may well be on this machine.
+    let seconds = waited.as_secs_f64();
+    if has_reached_coordinator {
+        write!(
+            f,
+            "the cluster has had no leader for {seconds:.1} s, so the call was abandoned: check \
+             that a majority of the coordinators run and reach one another (`allhands status`), \
+             then run the call again"
+        )?;
+    } else {
+        write!(
+            f,
+            "this program has reached no coordinator for {seconds:.1} s, so the call was \
+             abandoned: check this machine's network and `allhands status`, then run the call again"
+        )?;
+    }
+
+    if let Some(error) = fatal_error {
+        write!(f, ". Last error: {error}")?;
+    }
+    Ok(())
+}
+
+fn write_unplaced(
+    f: &mut fmt::Formatter<'_>,
+    job: JobId,
+    blobs: &[(BlobId, Placement)],
+) -> fmt::Result {
+    write!(
+        f,
+        "the program detached from job {job} before workers had stored {} of the job's inputs \
+         (arrays, large arguments or files), so tasks may fail",
+        blobs.len()
+    )?;
+
+    for (blob, placement) in blobs.iter().take(LISTED_BLOBS_MAX) {
+        write!(f, "; input {blob}: {}", placement_text(placement))?;
+    }
+    let more = blobs.len().saturating_sub(LISTED_BLOBS_MAX);
+    if more > 0 {
+        write!(f, "; and {more} more")?;
+    }
+
+    write!(f, ". See `allhands blobs`; `allhands cancel {job}` ends the job")
+}
+
+/// Describes why a blob was not stored on workers in time.
+fn placement_text(placement: &Placement) -> &str {
+    match placement {
+        Placement::Kept => "the data arrived late, and is stored now",
+        Placement::Coming => "the data was still being copied to a worker",
+        Placement::NoWorker => {
+            "no worker is available to store the data (start one with `allhands worker`)"
+        }
+        Placement::Refused(why) => why,
+        Placement::Lost => {
+            "no copy is left: the data's source file was changed, or the worker that stored the \
+             data was lost"
+        }
+        Placement::TooMany => {
+            "the job uses more arrays and large arguments than the cluster stores for one job"
         }
     }
 }

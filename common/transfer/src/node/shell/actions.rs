@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use allhands_common::blob::BlobId;
-use allhands_common::wire::data::{DataRequest, DataResponse, FAILED_HOLDERS_MAX};
+use allhands_common::wire::data::{ChunkRange, DataRequest, DataResponse, FAILED_HOLDERS_MAX};
 use tokio::sync::mpsc;
 
 use super::super::error::FetchError;
@@ -12,59 +12,33 @@ use super::super::pending::{ExpectedPart, PartialManifest, PendingRequest};
 use super::super::serving::OutgoingResponse;
 use super::super::store_io;
 use super::{CompletedFetch, HolderLink, Input, ReplyLink, Report, Shell};
-use crate::exchange::{Action, Event, Peer, RefusalReason, WantFailure, WantId};
+use crate::exchange::{
+    Action, Event, FetchRequestId, Peer, RefusalReason, RequestTicket, WantFailure, WantId,
+};
 
 impl Shell {
     /// Carries out one action. Failures are added to `failed`.
     pub(super) fn perform(&mut self, action: Action, failed: &mut Vec<Event>) {
         match action {
+            // Fetching from holders.
             Action::RequestManifest { peer, request, blob } => {
-                let part = ExpectedPart::Manifest(PartialManifest::default());
-                self.requests.insert(request, PendingRequest { peer, blob, part });
-                self.send_request_or_fail(
-                    peer,
-                    DataRequest::Manifest { request: request.0, blob, first_chunk: 0 },
-                    failed,
-                );
+                self.request_manifest(peer, request, blob, failed);
             }
             Action::Reserve { want } => self.reserve_space(want),
-            Action::RequestChunk { peer, request, blob, chunk, failed_peers: tried } => {
-                let fetched =
-                    self.waiters_by_blob.get(&blob).and_then(|blob| blob.stored_manifest.as_ref());
-                let manifest = fetched.map(|fetched| &fetched.manifest);
-                let Some(id) = manifest.and_then(|all| all.chunks().get(chunk as usize)) else {
-                    // An earlier action of the same event has removed the blob's last waiter.
-                    failed.push(Event::Refused { request, reason: RefusalReason::NotHere });
-                    return;
-                };
-                let part = ExpectedPart::Chunk { chunk, id: *id };
-                self.requests.insert(request, PendingRequest { peer, blob, part });
-                let tried = tried.into_iter().filter_map(|peer| self.peers.node(peer));
-                let others = tried.take(FAILED_HOLDERS_MAX).cloned().collect();
-                let message =
-                    DataRequest::Chunk { request: request.0, blob, chunk, failed_holders: others };
-                self.send_request_or_fail(peer, message, failed);
+            Action::RequestChunk { peer, request, blob, chunk, failed_peers } => {
+                self.request_chunk(peer, request, blob, chunk, &failed_peers, failed);
             }
             Action::Cancel { peer, request } => {
                 self.requests.cancel(request);
-                if self.holder_links.contains_key(&peer) {
-                    self.send_request(peer, DataRequest::Cancel { request: request.0 });
-                }
+                self.send_if_linked(peer, DataRequest::Cancel { request: request.0 });
             }
             Action::Follow { peer, blob } => {
                 _ = self.send_request(peer, DataRequest::Follow { blob });
             }
             Action::Unfollow { peer, blob } => {
-                if self.holder_links.contains_key(&peer) {
-                    self.send_request(peer, DataRequest::Unfollow { blob });
-                }
+                self.send_if_linked(peer, DataRequest::Unfollow { blob });
             }
-            Action::Disconnect { peer } => {
-                if let Some(holder_link) = self.holder_links.remove(&peer) {
-                    holder_link.task.abort();
-                }
-                self.requests.remove_peer(peer);
-            }
+            Action::Disconnect { peer } => self.close_holder_link(peer),
             Action::ReportCorruption { peer, blob } => {
                 if let Some(node) = self.peers.node(peer).cloned() {
                     tracing::warn!(%node, %blob, "a peer sent corrupt data; no longer fetching this blob from it");
@@ -72,64 +46,133 @@ impl Shell {
                 }
             }
             Action::FinishWant { want, result } => self.finish_want(want, result),
-            Action::Serve { ticket, blob, chunk } => {
-                // If the requester has disconnected, do nothing: an event that tells the exchange
-                // is already on its way.
-                let Some(link) = self.requesters.get(&ticket.peer) else { return };
-                let link = link.downgrade();
-                let store = Arc::clone(&self.serve_from.0);
-                let inputs = self.inputs.clone();
-                self.tasks.spawn(async move {
-                    let found = store_io::read_chunk(store, blob, chunk).await;
-                    // Sending fails only if the node's event loop has ended.
-                    let _ =
-                        inputs.send(Input::ChunkRead { ticket, link, blob, chunk, found }).await;
-                });
-            }
-            Action::Redirect { ticket, to } => {
-                let request = ticket.request;
-                let response = match self.peers.dialable_holder(to) {
-                    Some(holder) => DataResponse::Redirect { request, holder },
-                    None => DataResponse::Busy { request },
-                };
-                self.respond(ticket.peer, OutgoingResponse { response, completed_request: None });
-            }
-            Action::Refuse { ticket, reason } => {
-                let request = ticket.request;
-                let response = match reason {
-                    RefusalReason::NotHere => DataResponse::NotHere { request },
-                    RefusalReason::Busy => DataResponse::Busy { request },
-                };
-                self.respond(ticket.peer, OutgoingResponse { response, completed_request: None });
-            }
-            Action::LookUp { blob, peer } => {
-                // Skip the store query if this peer has too many in progress. The peer then learns
-                // only of chunks that arrive from now on.
-                let theirs = self
-                    .pending_lookups
-                    .range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
-                if theirs.count() >= self.options.config.follows_max
-                    || !self.pending_lookups.insert((peer, blob))
-                {
-                    return;
-                }
-                let store = Arc::clone(&self.serve_from.0);
-                let inputs = self.inputs.clone();
-                self.tasks.spawn(async move {
-                    let chunks = store_io::present_chunks(store, blob).await;
-                    // Sending fails only if the node's event loop has ended.
-                    let _ = inputs.send(Input::StoredChunksListed { blob, peer, chunks }).await;
-                });
-            }
+
+            // Serving requesters.
+            Action::Serve { ticket, blob, chunk } => self.read_chunk_for(ticket, blob, chunk),
+            Action::Redirect { ticket, to } => self.redirect(ticket, to),
+            Action::Refuse { ticket, reason } => self.refuse(ticket, reason),
+            Action::LookUp { blob, peer } => self.list_stored_chunks(peer, blob),
             Action::Advertise { peer, blob, chunks, other_requesters } => {
-                let others = other_requesters
-                    .into_iter()
-                    .filter_map(|other| self.peers.dialable_holder(other));
-                let response =
-                    DataResponse::Have { blob, chunks, other_requesters: others.collect() };
-                self.respond(peer, OutgoingResponse { response, completed_request: None });
+                self.advertise(peer, blob, chunks, &other_requesters);
             }
         }
+    }
+
+    fn request_manifest(
+        &mut self,
+        peer: Peer,
+        request: FetchRequestId,
+        blob: BlobId,
+        failed: &mut Vec<Event>,
+    ) {
+        let part = ExpectedPart::Manifest(PartialManifest::default());
+        self.requests.insert(request, PendingRequest { peer, blob, part });
+
+        let first_page = DataRequest::Manifest { request: request.0, blob, first_chunk: 0 };
+        self.send_request_or_fail(peer, first_page, failed);
+    }
+
+    fn request_chunk(
+        &mut self,
+        peer: Peer,
+        request: FetchRequestId,
+        blob: BlobId,
+        chunk: u32,
+        tried_peers: &[Peer],
+        failed: &mut Vec<Event>,
+    ) {
+        let awaited = self.waiters_by_blob.get(&blob);
+        let stored = awaited.and_then(|awaited| awaited.stored_manifest.as_ref());
+        let Some(id) = stored.and_then(|stored| stored.manifest.chunks().get(chunk as usize))
+        else {
+            // An earlier action of the same event has removed the blob's last waiter.
+            return failed.push(Event::Refused { request, reason: RefusalReason::NotHere });
+        };
+        let part = ExpectedPart::Chunk { chunk, id: *id };
+        self.requests.insert(request, PendingRequest { peer, blob, part });
+
+        // The holder could otherwise redirect the request to a node that has already failed.
+        let tried = tried_peers.iter().filter_map(|peer| self.peers.node(*peer));
+        let failed_holders = tried.take(FAILED_HOLDERS_MAX).cloned().collect();
+        let message = DataRequest::Chunk { request: request.0, blob, chunk, failed_holders };
+        self.send_request_or_fail(peer, message, failed);
+    }
+
+    /// Sends a message that takes back an earlier one. That has ended with its link anyway, so no
+    /// new link is opened.
+    fn send_if_linked(&mut self, peer: Peer, message: DataRequest) {
+        if self.holder_links.contains_key(&peer) {
+            self.send_request(peer, message);
+        }
+    }
+
+    fn close_holder_link(&mut self, peer: Peer) {
+        if let Some(holder_link) = self.holder_links.remove(&peer) {
+            holder_link.task.abort();
+        }
+        self.requests.remove_peer(peer);
+    }
+
+    /// Starts to read a chunk for a requester.
+    fn read_chunk_for(&mut self, ticket: RequestTicket, blob: BlobId, chunk: u32) {
+        // If the requester has disconnected, do nothing: an event that tells the exchange is
+        // already on its way.
+        let Some(link) = self.requesters.get(&ticket.peer) else { return };
+        let link = link.downgrade();
+
+        let store = Arc::clone(&self.serve_from.0);
+        let inputs = self.inputs.clone();
+        self.tasks.spawn(async move {
+            let found = store_io::read_chunk(store, blob, chunk).await;
+            // Sending fails only if the node's event loop has ended.
+            let _ = inputs.send(Input::ChunkRead { ticket, link, blob, chunk, found }).await;
+        });
+    }
+
+    fn redirect(&mut self, ticket: RequestTicket, to: Peer) {
+        // A node that cannot be dialled is of no use to the requester.
+        let Some(holder) = self.peers.dialable_holder(to) else {
+            return self.refuse(ticket, RefusalReason::Busy);
+        };
+
+        let response = DataResponse::Redirect { request: ticket.request, holder };
+        self.respond(ticket.peer, OutgoingResponse { response, completed_request: None });
+    }
+
+    fn refuse(&mut self, ticket: RequestTicket, reason: RefusalReason) {
+        let RequestTicket { peer, request } = ticket;
+        let response = match reason {
+            RefusalReason::NotHere => DataResponse::NotHere { request },
+            RefusalReason::Busy => DataResponse::Busy { request },
+        };
+        self.respond(peer, OutgoingResponse { response, completed_request: None });
+    }
+
+    /// Starts to find out for `peer` which chunks of a blob are in the store.
+    fn list_stored_chunks(&mut self, peer: Peer, blob: BlobId) {
+        // Skip the store query if this peer has too many in progress. The peer then learns only of
+        // chunks that arrive from now on.
+        let of_peer = (peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32]));
+        if self.pending_lookups.range(of_peer).count() >= self.options.config.follows_max
+            || !self.pending_lookups.insert((peer, blob))
+        {
+            return;
+        }
+
+        let store = Arc::clone(&self.serve_from.0);
+        let inputs = self.inputs.clone();
+        self.tasks.spawn(async move {
+            let chunks = store_io::present_chunks(store, blob).await;
+            // Sending fails only if the node's event loop has ended.
+            let _ = inputs.send(Input::StoredChunksListed { blob, peer, chunks }).await;
+        });
+    }
+
+    fn advertise(&mut self, peer: Peer, blob: BlobId, chunks: Vec<ChunkRange>, others: &[Peer]) {
+        let other_requesters =
+            others.iter().filter_map(|other| self.peers.dialable_holder(*other)).collect();
+        let response = DataResponse::Have { blob, chunks, other_requesters };
+        self.respond(peer, OutgoingResponse { response, completed_request: None });
     }
 
     /// Asks the store to reserve space for the bytes that a local caller wants.
