@@ -60,7 +60,7 @@ use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::planted::planted;
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::Program;
-use allhands_common::range::RangeSet;
+use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer, PersistRequest};
 use bytes::Bytes;
@@ -279,80 +279,74 @@ impl Client {
 
     fn handle_event(&mut self, event: Event, out: &mut Vec<Action>) {
         match event {
-            Event::LinkUp { peer, coordinator } => {
-                self.peers.insert(peer, coordinator);
-                self.send_attach(peer, out);
-                self.offer_program(peer, out);
-            }
-            Event::LinkDown { peer } => {
-                self.peers.remove(&peer);
-                self.expiry_reported_by.take_if(|on| *on == peer);
-                if self.leader == Some(peer) {
-                    self.clear_leader();
-                }
-            }
+            // The network and the clock.
+            Event::LinkUp { peer, coordinator } => self.on_link_up(peer, coordinator, out),
+            Event::LinkDown { peer } => self.on_link_down(peer),
             Event::Received { peer, message } => self.receive(peer, message, out),
-            Event::WorkerUnreachable { worker } => self.request_relay(worker, out),
             Event::Worker(link, event) => self.handle_worker_event(link, event, out),
+            Event::WorkerUnreachable { worker } => self.request_relay(worker, out),
+            Event::Tick => self.tick(out),
+
+            // Batches.
             Event::OpenBatch { batch, sequence, first_sequence, spec, context, keeps_outcomes } => {
                 self.open_batch(batch, sequence, first_sequence, spec, context, keeps_outcomes);
             }
-            Event::Append { batch, tasks: task_count, segment, dependencies, needs } => {
-                let order = self.send_queue.appended_segments;
-                self.append_segment(
-                    batch,
-                    PendingSegment {
-                        first_task: 0,
-                        task_count,
-                        segment,
-                        dependencies,
-                        needs,
-                        order,
-                    },
-                );
+            Event::Append { batch, tasks, segment, dependencies, needs } => {
+                let pending = PendingSegment {
+                    // The outbox fills this in.
+                    first_task: 0,
+                    task_count: tasks,
+                    segment,
+                    dependencies,
+                    needs,
+                    order: self.send_queue.appended_segments,
+                };
+                self.append_segment(batch, pending);
             }
-            Event::HoldBatch { batch } => self.hold_batch(batch),
-            Event::ReleaseBatch { batch } => self.release_batch(batch),
-            Event::FetchValue { value, is_urgent } => {
-                self.resident_values.fetcher.enqueue(value, is_urgent)
-            }
-            Event::CancelValueFetch(id) => self.resident_values.fetcher.remove_queued(&id),
-            Event::DropValue { task, bytes } => self.drop_value(task, bytes),
-            Event::AwaitOutcomes(outcomes) => self.await_outcomes(outcomes, out),
-            Event::StopAwaiting(outcomes) => self.stop_awaiting(outcomes, out),
             Event::Seal { batch } => {
                 self.update_outbox(batch, |outbox| outbox.seal_state = SendState::Due);
             }
-            Event::Consumed { batch, segments } => match self.batches.contains_key(&batch) {
-                true => self.mark_consumed(batch, segments),
-                false => self.consume_attached(batch, segments, out),
-            },
+            Event::Consumed { batch, segments } => {
+                if self.batches.contains_key(&batch) {
+                    self.mark_consumed(batch, segments);
+                } else {
+                    self.consume_attached(batch, segments, out);
+                }
+            }
+            Event::HoldBatch { batch } => self.hold_batch(batch),
+            Event::ReleaseBatch { batch } => self.release_batch(batch),
             Event::Cancel { batch, reason } => self.cancel_batch(batch, reason),
-            Event::CancelTasks { batch, range } => match self.batches.get(&batch) {
-                Some(own) if !own.inbox.has_ended => self.update_outbox(batch, |outbox| {
-                    outbox.cancelled_tasks.insert(range);
-                    outbox.unsent_cancels.insert(range);
-                }),
-                // The session does not track these tasks: either a task submitted the batch, or the
-                // batch has ended and its tasks' results depend on other executions.
-                Some(_) | None => self.send_cancel(FromClient::CancelTasks { batch, range }, out),
-            },
+            Event::CancelTasks { batch, range } => self.cancel_tasks(batch, range, out),
             // The caller also cancels each of the session's own batches in the group separately.
             Event::CancelGroup { group } => {
                 self.send_cancel(FromClient::CancelGroup { group }, out);
             }
+
+            // Outcomes and values.
+            Event::AwaitOutcomes(outcomes) => self.await_outcomes(outcomes, out),
+            Event::StopAwaiting(outcomes) => self.stop_awaiting(outcomes, out),
+            Event::FetchValue { value, is_urgent } => {
+                self.resident_values.fetcher.enqueue(value, is_urgent);
+            }
+            Event::CancelValueFetch(id) => self.resident_values.fetcher.remove_queued(&id),
+            Event::DropValue { task, bytes } => self.drop_value(task, bytes),
+            Event::Recovery(message) => self.send_recovery_message(message, out),
+            Event::CacheRequest { request_id, request } => {
+                self.send_cache_request(request_id, request, out);
+            }
+
+            // Blobs.
             Event::OfferBlobs { blobs } => self.offer_blobs(blobs, out),
             Event::WithdrawBlobs { blobs } => self.withdraw_blobs(blobs, out),
             Event::PersistBlobs { blobs } => self.persist_blobs(blobs, out),
             Event::Pin { blobs } => self.pin(blobs, out),
-            Event::Recomputed { blob, by } => self.on_recomputed(blob, by, out),
             Event::Unpin { blobs } => self.unpin(blobs, out),
-            Event::BlobsFetched { batch, tasks } => self.mark_fetched(batch, tasks),
+            Event::Recomputed { blob, by } => self.on_recomputed(blob, by, out),
             Event::WantBlob { blob, via_relay } => self.request_blob(blob, via_relay, out),
-            Event::CacheRequest { request_id, request: query } => {
-                self.send_cache_request(request_id, query, out);
-            }
             Event::UnwantBlob { blob } => self.cancel_blob_request(blob, out),
+            Event::BlobsFetched { batch, tasks } => self.mark_fetched(batch, tasks),
+
+            // The job as a whole.
             Event::ReadBatches { batches } => self.queue_reads(batches, out),
             Event::StopReading => self.stop_reading(),
             Event::RequestJobSummary => self.request_summary(out),
@@ -360,10 +354,32 @@ impl Client {
                 self.job_cancel_reason.get_or_insert(reason);
                 self.send_job_cancel(out);
             }
-            Event::Recovery(message) => self.send_recovery_message(message, out),
-            Event::Tick => self.tick(out),
             Event::Detach => self.detach(out),
         }
+    }
+
+    fn on_link_up(
+        &mut self,
+        peer: Peer,
+        coordinator: Option<CoordinatorId>,
+        out: &mut Vec<Action>,
+    ) {
+        self.peers.insert(peer, coordinator);
+
+        // Any coordinator may lead. A follower keeps the `Attach` until it does.
+        self.send_attach(peer, out);
+        self.offer_program(peer, out);
+    }
+
+    fn on_link_down(&mut self, peer: Peer) {
+        self.peers.remove(&peer);
+        if self.leader == Some(peer) {
+            self.clear_leader();
+        }
+
+        // The repeats of an expiry have ended with the link. The next one is about the new session,
+        // and must not be ignored.
+        self.expiry_reported_by.take_if(|reporter| *reporter == peer);
     }
 
     fn open_batch(
@@ -459,6 +475,20 @@ impl Client {
         let segments = batch.inbox.received_segments;
         self.update_outbox(id, |outbox| outbox.cancel_state = SendState::Due);
         self.mark_consumed(id, segments);
+    }
+
+    fn cancel_tasks(&mut self, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
+        // The session does not track these tasks if a task submitted the batch, or if the batch has
+        // ended and its tasks' results depend on other executions.
+        if self.batches.get(&id).is_none_or(|batch| batch.inbox.has_ended) {
+            return self.send_cancel(FromClient::CancelTasks { batch: id, range }, out);
+        }
+
+        // Through the outbox, the cancellation cannot overtake its tasks.
+        self.update_outbox(id, |outbox| {
+            outbox.cancelled_tasks.insert(range);
+            outbox.unsent_cancels.insert(range);
+        });
     }
 
     fn mark_consumed(&mut self, id: BatchId, segments: u32) {

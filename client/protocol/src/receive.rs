@@ -6,30 +6,24 @@ use alloc::vec::Vec;
 
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::Failed;
-use allhands_common::id::{BatchId, CoordinatorId, RequestId, SessionId, Term};
+use allhands_common::id::{BatchId, CoordinatorId, RequestId, SegmentId, SessionId, Term};
+use allhands_common::range::TaskRange;
 use allhands_common::wire::client::{CommittedTasks, FromClient, ToClient};
+use bytes::Bytes;
 
 use super::{Action, AttachedJob, Client, JobState, Peer, SendState};
+
+/// The contents of [`ToClient::Outcomes`], whose fields are described there.
+struct OutcomeSegment {
+    sequence: u32,
+    range: TaskRange,
+    bytes: Bytes,
+    is_last: bool,
+}
 
 impl Client {
     pub(crate) fn receive(&mut self, peer: Peer, message: ToClient, out: &mut Vec<Action>) {
         match message {
-            ToClient::Attached { term, batches, slots } => {
-                if term < self.term {
-                    return;
-                }
-                self.term = term;
-                self.leader = Some(peer);
-                self.expiry_reported_by = None;
-                self.update_slots(slots, out);
-                if let Some(lease) = self.config.lease {
-                    let ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
-                    self.send(peer, FromClient::Lease(ms), out);
-                }
-                self.offer_program(peer, out);
-                self.resync_with_leader(&batches.into_iter().collect(), peer, out);
-            }
-            ToClient::Leader { term, leader } => self.follow_leader(term, leader, out),
             // The session's I/O loop handles these messages, because it owns the connections and
             // the files.
             ToClient::Members(_)
@@ -37,140 +31,220 @@ impl Client {
             | ToClient::FilterQuestion(..)
             | ToClient::JobOutputs(_)
             | ToClient::Holdup(_) => {}
-            ToClient::AllowDirect => self.direct_links.stubs_allowed = true,
-            ToClient::Reader(message) => self.on_reader_message(message, out),
-            ToClient::Recovery(message) => self.on_recovery_message(peer, message, out),
-            ToClient::Dial(worker) => self.dial_worker(worker, out),
-            ToClient::WantArguments(worker, wanted) => {
-                self.send(
-                    peer,
-                    FromClient::Arguments(worker, self.direct_links.serve_arguments(wanted)),
-                    out,
-                );
+
+            // The session and the cluster.
+            ToClient::Attached { term, batches, slots } => {
+                self.on_session_attached(peer, term, batches, slots, out);
             }
-            ToClient::DialRelay { relay, worker } => {
-                if let JobState::Open(job) = self.job {
-                    out.push(Action::DialRelay { job, relay, worker });
-                }
+            ToClient::Leader { term, leader } => self.follow_leader(term, leader, out),
+            ToClient::SessionExpired => self.on_session_expired(peer, out),
+            ToClient::Refused { batch, request, reason } => {
+                self.on_refused(batch, request, reason, out);
             }
+            ToClient::Slots { slots } => self.update_slots(slots, out),
+            ToClient::Workers(names) => out.push(Action::WorkerNames(names)),
+
+            // The job and its program.
             ToClient::JobOpened { request, job } => {
                 self.on_job_opened(request, job, out);
             }
             ToClient::JobAttached { request, job, name, batches, has_more } => {
-                self.on_job_attached(
-                    request,
-                    AttachedJob { job, name, batches },
-                    has_more,
-                    peer,
-                    out,
-                );
+                let attached = AttachedJob { job, name, batches };
+                self.on_job_attached(request, attached, has_more, peer, out);
             }
-            ToClient::HasProgram(program) => self.on_program_stored(peer, program, out),
             ToClient::JobProgress(summary) => {
                 self.on_summary_received();
                 out.push(Action::JobSummary(summary));
             }
+            ToClient::WantProgram { program, piece } => {
+                out.push(Action::SendProgram { peer, program, piece });
+            }
+            ToClient::HasProgram(program) => self.on_program_stored(peer, program, out),
+
+            // Batches and their outcomes.
             ToClient::Appended(batches) => {
                 for appended in batches {
                     self.on_tasks_committed(appended, out);
                 }
             }
-            ToClient::Outcomes { batch: id, sequence, range, segment, is_last } => {
-                let Some(batch) = self.batches.get_mut(&id) else {
-                    let Some(inbox) = self.attached_inbox(id) else { return };
-                    inbox.receive(sequence, range, segment.bytes, |range, segment| {
-                        out.push(Action::Deliver { batch: id, range, segment });
-                    });
-                    if is_last {
-                        inbox.reported_end = Some((sequence + 1, None));
-                    }
-                    return self.end_attached_if_complete(id, out);
-                };
-                let wanted = batch.cancel_reason.is_none();
-                let outbox = &mut batch.outbox;
-                let mut is_whole = true;
-                batch.inbox.receive(sequence, range, segment.bytes, |range, segment| {
-                    outbox.cancelled_tasks.remove(range);
-                    outbox.unsent_cancels.remove(range);
-                    if wanted && is_whole {
-                        if batch.keeps_outcomes && self.is_lineage_allowed {
-                            self.direct_links.pass_on_arguments(id, range, &segment, out);
-                        }
-                        match self.direct_links.resolve_outcomes(id, range, segment) {
-                            Some(segment) => {
-                                out.push(Action::Deliver { batch: id, range, segment });
-                            }
-                            None => is_whole = false,
-                        }
-                    }
-                });
-                if !is_whole {
-                    self.fail_unreadable(
-                        id,
-                        "the tasks have finished, but no worker delivered their results to this \
-                         program"
-                            .into(),
-                        out,
-                    );
-                }
-                match is_last {
-                    true => self.on_batch_ended(id, sequence + 1, None, out),
-                    false => self.end_if_complete(id, out),
-                }
+            ToClient::Outcomes { batch, sequence, range, segment, is_last } => {
+                let segment = OutcomeSegment { sequence, range, bytes: segment.bytes, is_last };
+                self.on_outcomes(batch, segment, out);
+            }
+            ToClient::SegmentUnreadable { batch, segment, reason } => {
+                self.on_segment_unreadable(batch, segment, &reason, out);
             }
             ToClient::Ended { batch, segments, remaining_failure } => {
                 self.on_batch_ended(batch, segments, remaining_failure, out);
             }
-            ToClient::WantProgram { program, piece } => {
-                out.push(Action::SendProgram { peer, program, piece });
-            }
-            ToClient::Refused { batch: Some(id), reason, .. } => {
-                self.on_batch_refused(id, BatchEnd::Refused(reason), out);
-            }
-            ToClient::Refused { batch: None, request: Some(request), reason } => {
-                if self.is_pending_job_request(request) {
-                    self.on_job_refused(request, reason, out);
-                }
-            }
-            ToClient::Refused { batch: None, request: None, reason } => {
-                let ids: Vec<BatchId> = self.batches.keys().copied().collect();
-                for id in ids {
-                    self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out);
-                }
-            }
-            ToClient::SessionExpired => self.on_session_expired(peer, out),
-            ToClient::SegmentUnreadable { batch, segment, reason } => {
-                if self.batches.contains_key(&batch) {
-                    self.fail_unreadable(batch, format!("segment {segment}: {reason}"), out);
-                } else if self.attached_inbox(batch).is_some() {
-                    let end = BatchEnd::Unreadable(format!("segment {segment}: {reason}"));
-                    self.end_attached_batch(batch, end, out);
-                }
-            }
-            ToClient::Slots { slots } => self.update_slots(slots, out),
+            ToClient::AwaitedOutcomes(replies) => self.on_awaited_outcomes(replies, out),
             ToClient::Notes(notes) => out.push(Action::Notes(notes)),
-            ToClient::Workers(names) => out.push(Action::WorkerNames(names)),
-            ToClient::BlobWanted { blob, requester } => {
-                if self.offered_blobs.get(&blob).is_some_and(|offer| offer.changed_path.is_none()) {
-                    out.push(Action::BlobWanted { blob, by: requester });
-                }
-            }
             ToClient::CacheHits { batch, range, segment } => {
                 out.push(Action::CacheHits { batch, range, segment: segment.bytes });
             }
             ToClient::CacheResponse { request, response } => {
                 self.on_cache_response(request, response, out);
             }
-            ToClient::BlobLost { blob } => self.on_blob_lost(blob, out),
-            ToClient::Placements(news) => self.on_placements(news, out),
-            ToClient::Hold(blobs) => self.set_needed_by_tasks(blobs, true, out),
-            ToClient::Release(blobs) => self.set_needed_by_tasks(blobs, false, out),
-            ToClient::AwaitedOutcomes(given) => self.on_awaited_outcomes(given, out),
+
+            // Direct links with workers.
+            ToClient::AllowDirect => self.direct_links.stubs_allowed = true,
+            ToClient::Dial(worker) => self.dial_worker(worker, out),
+            ToClient::DialRelay { relay, worker } => {
+                if let JobState::Open(job) = self.job {
+                    out.push(Action::DialRelay { job, relay, worker });
+                }
+            }
+            ToClient::WantArguments(worker, wanted) => {
+                let arguments = self.direct_links.serve_arguments(wanted);
+                self.send(peer, FromClient::Arguments(worker, arguments), out);
+            }
+
+            // Values and blobs.
+            ToClient::Reader(message) => self.on_reader_message(message, out),
+            ToClient::Recovery(message) => self.on_recovery_message(peer, message, out),
+            ToClient::BlobWanted { blob, requester } => {
+                // The leader may not know yet that the offer is withdrawn, or its file changed.
+                if self.offered_blobs.get(&blob).is_some_and(|offer| offer.changed_path.is_none()) {
+                    out.push(Action::BlobWanted { blob, by: requester });
+                }
+            }
             ToClient::Holders { blob, holders } => {
                 if self.wanted_blobs.contains_key(&blob) {
                     out.push(Action::BlobHolders { blob, holders });
                 }
             }
+            ToClient::BlobLost { blob } => self.on_blob_lost(blob, out),
+            ToClient::Placements(placements) => self.on_placements(placements, out),
+            ToClient::Hold(blobs) => self.set_needed_by_tasks(blobs, true, out),
+            ToClient::Release(blobs) => self.set_needed_by_tasks(blobs, false, out),
+        }
+    }
+
+    /// Makes `peer` the leader. `task_counts` has the batches that it knows.
+    fn on_session_attached(
+        &mut self,
+        peer: Peer,
+        term: Term,
+        task_counts: Vec<(BatchId, u32)>,
+        slots: u32,
+        out: &mut Vec<Action>,
+    ) {
+        // A leader that was replaced may not know it yet, and could commit nothing.
+        if term < self.term {
+            return;
+        }
+        self.term = term;
+        self.leader = Some(peer);
+        self.expiry_reported_by = None;
+        self.update_slots(slots, out);
+
+        // Whatever was sent to an earlier leader may have been lost with it.
+        if let Some(lease) = self.config.lease {
+            let ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
+            self.send(peer, FromClient::Lease(ms), out);
+        }
+        self.offer_program(peer, out);
+        self.resync_with_leader(&task_counts.into_iter().collect(), peer, out);
+    }
+
+    /// Handles the refusal of a batch, of a request, or else of the whole session.
+    fn on_refused(
+        &mut self,
+        batch: Option<BatchId>,
+        request: Option<RequestId>,
+        reason: String,
+        out: &mut Vec<Action>,
+    ) {
+        if let Some(id) = batch {
+            return self.on_batch_refused(id, BatchEnd::Refused(reason), out);
+        }
+
+        if let Some(request) = request {
+            if self.is_pending_job_request(request) {
+                self.on_job_refused(request, reason, out);
+            }
+            return;
+        }
+
+        let ids: Vec<BatchId> = self.batches.keys().copied().collect();
+        for id in ids {
+            self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out);
+        }
+    }
+
+    /// Delivers the segments of a batch that are now in order.
+    fn on_outcomes(&mut self, id: BatchId, segment: OutcomeSegment, out: &mut Vec<Action>) {
+        let Some(batch) = self.batches.get_mut(&id) else {
+            return self.on_attached_outcomes(id, segment, out);
+        };
+        let OutcomeSegment { sequence, range, bytes, is_last } = segment;
+        let is_wanted = batch.cancel_reason.is_none();
+        let may_be_rerun = batch.keeps_outcomes && self.is_lineage_allowed;
+
+        let outbox = &mut batch.outbox;
+        let mut is_missing = false;
+        batch.inbox.receive(sequence, range, bytes, |range, segment| {
+            // Tasks with an outcome need not be cancelled, neither now nor at the next leader.
+            outbox.cancelled_tasks.remove(range);
+            outbox.unsent_cancels.remove(range);
+            if !is_wanted || is_missing {
+                return;
+            }
+
+            // This comes first, because resolving the outcomes frees the arguments.
+            if may_be_rerun {
+                self.direct_links.pass_on_arguments(id, range, &segment, out);
+            }
+            match self.direct_links.resolve_outcomes(id, range, segment) {
+                Some(segment) => out.push(Action::Deliver { batch: id, range, segment }),
+                None => is_missing = true,
+            }
+        });
+
+        if is_missing {
+            let why =
+                "the tasks have finished, but no worker delivered their results to this program";
+            self.fail_unreadable(id, why.into(), out);
+        }
+
+        if is_last {
+            self.on_batch_ended(id, sequence + 1, None, out);
+        } else {
+            self.end_if_complete(id, out);
+        }
+    }
+
+    /// Like [`Self::on_outcomes`], for a batch of a job that this session has attached to.
+    fn on_attached_outcomes(
+        &mut self,
+        id: BatchId,
+        segment: OutcomeSegment,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(inbox) = self.attached_inbox(id) else { return };
+        let OutcomeSegment { sequence, range, bytes, is_last } = segment;
+        inbox.receive(sequence, range, bytes, |range, segment| {
+            out.push(Action::Deliver { batch: id, range, segment });
+        });
+
+        if is_last {
+            inbox.reported_end = Some((sequence + 1, None));
+        }
+        self.end_attached_if_complete(id, out);
+    }
+
+    fn on_segment_unreadable(
+        &mut self,
+        batch: BatchId,
+        segment: SegmentId,
+        reason: &str,
+        out: &mut Vec<Action>,
+    ) {
+        let why = format!("segment {segment}: {reason}");
+        if self.batches.contains_key(&batch) {
+            self.fail_unreadable(batch, why, out);
+        } else if self.attached_inbox(batch).is_some() {
+            self.end_attached_batch(batch, BatchEnd::Unreadable(why), out);
         }
     }
 

@@ -13,7 +13,7 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::FromClient;
 use bytes::Bytes;
 
-use super::batch::PendingSegment;
+use super::batch::{Outbox, PendingSegment};
 use super::{Action, Batch, Client, JobKind, JobState, Peer, SendState};
 
 /// How long a leader may omit a committed batch from its list before the batch counts as lost. A
@@ -52,6 +52,118 @@ impl QueueEntry {
         match self {
             Self::WholeBatch(batch) | Self::Segment(batch, _) | Self::Control(batch) => batch,
         }
+    }
+
+    /// Whether this entry sends `pending`. If the segment of a `Segment` entry was committed
+    /// meanwhile, the entry sends none, so later segments keep their order.
+    const fn includes(self, pending: &PendingSegment) -> bool {
+        match self {
+            Self::WholeBatch(_) => true,
+            Self::Segment(_, order) => pending.order == order,
+            Self::Control(_) => false,
+        }
+    }
+}
+
+impl SendQueue {
+    /// Whether `pending` may be sent now. A segment that exceeds the whole credit goes alone, since
+    /// it could otherwise never be sent.
+    fn has_credit_for(&self, pending: &PendingSegment) -> bool {
+        self.in_flight_bytes == 0
+            || self.in_flight_bytes + pending.credit_bytes() <= UNCOMMITTED_SUBMIT_BYTES_MAX
+    }
+
+    /// Opens a batch, if possible with its first segment and its seal. Returns `false` if the
+    /// credit has run out.
+    fn send_opening(
+        &mut self,
+        entry: QueueEntry,
+        job: JobId,
+        batch: &mut Batch,
+        send: &mut impl FnMut(FromClient),
+    ) -> bool {
+        let id = entry.batch();
+        let is_cancelled = batch.cancel_reason.is_some();
+        let outbox = &mut batch.outbox;
+
+        let first = outbox.uncommitted.get(outbox.sent_segments);
+        let first = first.filter(|pending| !is_cancelled && entry.includes(pending));
+        if first.is_some_and(|pending| !self.has_credit_for(pending)) {
+            return false;
+        }
+
+        // A batch that is resent to a new leader is counted already.
+        self.open_batches += usize::from(!batch.keeps_outcomes && !outbox.was_sent);
+        outbox.open_state = SendState::Sent;
+        outbox.was_sent = true;
+
+        // A first segment that does not fit into the same log entry follows as an append.
+        let first = first.filter(|pending| {
+            let dependencies = pending.dependencies.len() * Dependency::ENCODED_BYTES_MAX;
+            let shared = batch.spec.encoded_bytes_max() + batch.context.len();
+            shared + pending.segment.len() + dependencies <= SEGMENT_BYTES_MAX
+        });
+        if let Some(pending) = first {
+            self.in_flight_bytes += pending.credit_bytes();
+            outbox.sent_segments += 1;
+            if let Some(needs) = pending.needs_message(id) {
+                send(needs);
+            }
+        }
+
+        let tasks = first.map_or(0, |pending| pending.task_count);
+        let sealed =
+            outbox.seal_state == SendState::Due && tasks == outbox.appended_tasks && !is_cancelled;
+        if sealed {
+            outbox.seal_state = SendState::Sent;
+        }
+
+        send(FromClient::OpenBatch {
+            batch: id,
+            sequence: batch.sequence,
+            call_sequence: batch.first_sequence,
+            job,
+            spec: batch.spec.clone(),
+            context: batch.context.clone().into(),
+            tasks,
+            segment: first.map_or_else(Bytes::new, |pending| pending.segment.clone()).into(),
+            sealed,
+            keeps_outcomes: batch.keeps_outcomes,
+            dependencies: first.map_or_else(Vec::new, |pending| pending.dependencies.clone()),
+        });
+        true
+    }
+
+    /// Sends the unsent segments that `entry` includes. Returns `false` if the credit ran out
+    /// first.
+    fn send_appends(
+        &mut self,
+        entry: QueueEntry,
+        outbox: &mut Outbox,
+        send: &mut impl FnMut(FromClient),
+    ) -> bool {
+        let id = entry.batch();
+        while let Some(pending) = outbox.uncommitted.get(outbox.sent_segments)
+            && entry.includes(pending)
+        {
+            if !self.has_credit_for(pending) {
+                return false;
+            }
+            self.in_flight_bytes += pending.credit_bytes();
+            outbox.sent_segments += 1;
+
+            if let Some(needs) = pending.needs_message(id) {
+                send(needs);
+            }
+            send(FromClient::Append {
+                batch: id,
+                first_task: pending.first_task,
+                tasks: pending.task_count,
+                segment: pending.segment.clone().into(),
+                dependencies: pending.dependencies.clone(),
+            });
+        }
+        true
     }
 }
 
@@ -136,87 +248,26 @@ impl Client {
         out: &mut Vec<Action>,
     ) -> bool {
         let id = entry.batch();
-        let Some(batch) = self.batches.get_mut(&id) else {
-            return true;
-        };
-        let Batch {
-            sequence,
-            first_sequence,
-            spec,
-            context,
-            outbox,
-            cancel_reason,
-            keeps_outcomes,
-            ..
-        } = batch;
+        let Some(batch) = self.batches.get_mut(&id) else { return true };
+        let mut send = |message| out.push(Action::Send { peer, message });
+
         // A batch of executions is opened together with its first segment. If it were opened empty,
         // another call could refer to a task that the batch does not have yet.
-        if *keeps_outcomes && cancel_reason.is_none() && outbox.is_untouched() {
-            outbox.is_queued = false;
+        if batch.keeps_outcomes && batch.cancel_reason.is_none() && batch.outbox.is_untouched() {
+            batch.outbox.is_queued = false;
             return true;
         }
-        // A `Segment` entry sends only its own segment. If that segment was committed meanwhile,
-        // the entry sends none, so later segments keep their order.
-        let has_turn = |pending: &PendingSegment| match entry {
-            QueueEntry::WholeBatch(_) => true,
-            QueueEntry::Segment(_, order) => pending.order == order,
-            QueueEntry::Control(_) => false,
-        };
-        let mut send = |message| out.push(Action::Send { peer, message });
+
         // Even a cancelled batch is opened: an earlier message about it may still be on its way to
         // this leader.
-        let has_room = |sent: usize, pending: &PendingSegment| {
-            sent == 0 || sent + pending.credit_bytes() <= UNCOMMITTED_SUBMIT_BYTES_MAX
-        };
-        if outbox.open_state == SendState::Due {
-            let first = outbox.uncommitted.get(outbox.sent_segments);
-            let first = first.filter(|pending| cancel_reason.is_none() && has_turn(pending));
-            if first.is_some_and(|pending| !has_room(self.send_queue.in_flight_bytes, pending)) {
-                return false;
-            }
-            self.send_queue.open_batches += usize::from(!*keeps_outcomes && !outbox.was_sent);
-            outbox.open_state = SendState::Sent;
-            outbox.was_sent = true;
-            // A first segment that does not fit into the same log entry follows as an append.
-            let first = first.filter(|pending| {
-                let dependencies = pending.dependencies.len() * Dependency::ENCODED_BYTES_MAX;
-                let shared = spec.encoded_bytes_max() + context.len();
-                shared + pending.segment.len() + dependencies <= SEGMENT_BYTES_MAX
-            });
-            let mut tasks = 0;
-            let mut segment = Bytes::new();
-            let mut dependencies = Vec::new();
-            if let Some(pending) = first {
-                tasks = pending.task_count;
-                segment = pending.segment.clone();
-                dependencies = pending.dependencies.clone();
-                if let Some(message) = pending.needs_message(id) {
-                    send(message);
-                }
-                self.send_queue.in_flight_bytes += pending.credit_bytes();
-                outbox.sent_segments += 1;
-            }
-            let sealed = outbox.seal_state == SendState::Due
-                && tasks == outbox.appended_tasks
-                && cancel_reason.is_none();
-            if sealed {
-                outbox.seal_state = SendState::Sent;
-            }
-            send(FromClient::OpenBatch {
-                batch: id,
-                sequence: *sequence,
-                call_sequence: *first_sequence,
-                job,
-                spec: spec.clone(),
-                context: context.clone().into(),
-                tasks,
-                segment: segment.into(),
-                sealed,
-                keeps_outcomes: *keeps_outcomes,
-                dependencies,
-            });
+        if batch.outbox.open_state == SendState::Due
+            && !self.send_queue.send_opening(entry, job, batch, &mut send)
+        {
+            return false;
         }
-        if let Some(reason) = cancel_reason {
+
+        let outbox = &mut batch.outbox;
+        if let Some(reason) = &batch.cancel_reason {
             if outbox.cancel_state == SendState::Due {
                 outbox.cancel_state = SendState::Sent;
                 send(FromClient::Cancel { batch: id, reason: reason.clone() });
@@ -224,28 +275,17 @@ impl Client {
             outbox.is_queued = false;
             return true;
         }
-        while let Some(pending) =
-            outbox.uncommitted.get(outbox.sent_segments).filter(|pending| has_turn(pending))
-        {
-            if !has_room(self.send_queue.in_flight_bytes, pending) {
-                return false;
-            }
-            self.send_queue.in_flight_bytes += pending.credit_bytes();
-            outbox.sent_segments += 1;
-            if let Some(message) = pending.needs_message(id) {
-                send(message);
-            }
-            send(FromClient::Append {
-                batch: id,
-                first_task: pending.first_task,
-                tasks: pending.task_count,
-                segment: pending.segment.clone().into(),
-                dependencies: pending.dependencies.clone(),
-            });
+
+        if !self.send_queue.send_appends(entry, outbox, &mut send) {
+            return false;
         }
+        // The flag stands for the batch's own entry, which may still be behind a `Segment` entry.
+        if !matches!(entry, QueueEntry::Segment(..)) {
+            outbox.is_queued = false;
+        }
+
         // Task cancellations and the seal are sent after the batch's last segment, by whichever
         // queue entry sends that segment.
-        outbox.is_queued &= matches!(entry, QueueEntry::Segment(..));
         if outbox.sent_segments < outbox.uncommitted.len() {
             return true;
         }

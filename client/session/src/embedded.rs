@@ -8,8 +8,9 @@
 mod history;
 
 use std::cell::OnceCell;
+use std::ffi::OsString;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,13 +120,14 @@ pub(super) fn start(
     let failed = |error: io::Error| Error::embedded(chain(&error));
     let data = Directory::temporary().map_err(failed)?;
     let scratch = Directory::for_sockets().map_err(failed)?;
-    let segments = data.path().join("segments");
-    let boot = random::bytes().map_err(failed)?;
-    let store = data.path().join("blobs");
-    let store = StoreConfig::temporary(store, config.cluster).map_err(failed)?;
+    let boot = BootId(random::bytes().map_err(failed)?);
+
+    // The cache takes large results straight from the worker's store, and puts its hits there.
+    let store =
+        StoreConfig::temporary(data.path().join("blobs"), config.cluster).map_err(failed)?;
     let blobs = Blobs::embedded(store);
-    let of_worker = blobs.clone();
-    let local_store = cache::LocalStore::new(move || of_worker.store().ok());
+    let workers_blobs = blobs.clone();
+    let local_store = cache::LocalStore::new(move || workers_blobs.store().ok());
     let cache_directory = config.cache_dir;
     let cache = cache::Config {
         directory: cache_directory.clone(),
@@ -133,6 +135,8 @@ pub(super) fn start(
         namespace_bytes_max: config.cache_bytes,
         local_store: Some(local_store.clone()),
     };
+
+    let segments = data.path().join("segments");
     let socket = scratch.path().join("questions");
     let history = History::start(socket.clone());
     let recorder = history.clone().map(|history| Box::new(history) as _);
@@ -142,23 +146,10 @@ pub(super) fn start(
         history.serve(&socket, &server);
     }
     let history = history.map(|history| (history, server.clone()));
-    let mut command = ExecutorCommand::for_this_program(config.executor_arguments);
-    command.has_history = history.is_some();
-    command.cache = std::path::absolute(&cache_directory).ok();
-    if let Some(script) = SCRIPT.get() {
-        command.exe.clone_from(&script.interpreter);
-        // Executors start with the process's current environment variables. Each call then carries
-        // the environment variables that have changed since.
-        command.environment = Environment::Cleared(std::env::vars_os().collect());
-    }
-    let worker = Config {
-        agent: AgentConfig {
-            worker: WorkerId(u64::from(u32::from_le_bytes(first_four_bytes(boot)))),
-            boot: BootId(boot),
-            name: "embedded".into(),
-            resources: Resources::cpus(config.slots).memory(machine::memory_bytes()),
-            platform: platform::of_this_machine(),
-        },
+
+    let command = executor_command(config.executor_arguments, history.is_some(), &cache_directory);
+    let worker_config = Config {
+        agent: agent_config(boot, config.slots),
         launch: Launch::Embedded(command),
         scratch: scratch.path().join("executors"),
         output: mpsc::channel(1).0,
@@ -169,32 +160,29 @@ pub(super) fn start(
         status_requests: mpsc::channel(1).1,
         slot_updates: Some(slots),
     };
-    let (client, clients_end) = Channel::pair();
-    let (workers_channel, workers_end) = Channel::pair();
-    let why = ExitCause::default();
-    let coordinators = Rc::clone(&why);
+
+    let exit_cause = ExitCause::default();
+    let coordinators_cause = Rc::clone(&exit_cause);
     let coordinator = spawn_local(async move {
         if let Err(error) = core.await {
-            _ = coordinators.set(chain(&error));
+            _ = coordinators_cause.set(chain(&error));
         }
     });
+
+    let (client, clients_end) = Channel::pair();
     let session_link =
         spawn_local(server.clone().serve_client(EMBEDDED_OWNER.into(), None, clients_end.into()));
+
+    let (workers_channel, workers_end) = Channel::pair();
     let core = coordinator.abort_handle();
     spawn_local(async move {
         server.serve_worker("", workers_end.into()).await;
         // Stop the coordinator when its only worker is gone, since no task could run any more.
         core.abort();
     });
-    let workers = Rc::clone(&why);
-    let worker = spawn_local(async move {
-        let never = Box::pin(std::future::pending());
-        let run = allhands_worker::run(worker, Coordinators::Embedded(workers_channel), never);
-        if let Err(error) = run.await {
-            _ = workers.set(chain(&error));
-        }
-    });
-    let directories = [data, scratch];
+    let coordinators = Coordinators::Embedded(workers_channel);
+    let worker = spawn_worker(worker_config, coordinators, Rc::clone(&exit_cause));
+
     let embedded = EmbeddedCluster {
         coordinator,
         worker,
@@ -203,9 +191,54 @@ pub(super) fn start(
         cache_directory,
         local_store,
         history,
-        _directories: directories,
+        _directories: [data, scratch],
     };
-    Ok((embedded, client, why))
+    Ok((embedded, client, exit_cause))
+}
+
+/// How the worker starts this program as an executor.
+fn executor_command(
+    arguments: Vec<OsString>,
+    has_history: bool,
+    cache_directory: &Path,
+) -> ExecutorCommand {
+    let mut command = ExecutorCommand::for_this_program(arguments);
+    command.has_history = has_history;
+    // An executor may have another working directory.
+    command.cache = std::path::absolute(cache_directory).ok();
+
+    if let Some(script) = SCRIPT.get() {
+        command.exe.clone_from(&script.interpreter);
+        // Executors start with the process's current environment variables. Each call then carries
+        // the environment variables that have changed since.
+        command.environment = Environment::Cleared(std::env::vars_os().collect());
+    }
+    command
+}
+
+fn agent_config(boot: BootId, slots: u32) -> AgentConfig {
+    AgentConfig {
+        worker: WorkerId(u64::from(u32::from_le_bytes(first_four_bytes(boot.0)))),
+        boot,
+        name: "embedded".into(),
+        resources: Resources::cpus(slots).memory(machine::memory_bytes()),
+        platform: platform::of_this_machine(),
+    }
+}
+
+/// Starts the worker. It needs no signal to stop, because it ends with its channel to the
+/// coordinator.
+fn spawn_worker(
+    config: Config,
+    coordinators: Coordinators,
+    exit_cause: ExitCause,
+) -> JoinHandle<()> {
+    spawn_local(async move {
+        let never = Box::pin(std::future::pending());
+        if let Err(error) = allhands_worker::run(config, coordinators, never).await {
+            _ = exit_cause.set(chain(&error));
+        }
+    })
 }
 
 fn first_four_bytes(bytes: [u8; 16]) -> [u8; 4] {

@@ -1,5 +1,6 @@
 //! The session's loop: it feeds events to the `Client` and carries out the resulting actions.
 
+mod actions;
 mod calls;
 mod direct;
 mod holdups;
@@ -24,7 +25,6 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::hex;
 use allhands_common::id::{BatchId, BlobId};
-use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::SegmentError;
 use allhands_common::sorted::SortedMap;
@@ -43,16 +43,11 @@ use tokio::time::Sleep;
 use upload::Uploader;
 
 use super::deliveries::DeliveryQueue;
-use super::fetching::FetchOrder;
 use super::holdings::{OfferGuard, ReceivedBlob};
 use super::link::LinkEvent;
 use super::program::Executable;
 use super::{NoLink, Session};
 use crate::blobs::SessionBlobs;
-use crate::data_plane::DialRequest;
-use crate::direct::LinkRequest;
-use crate::notice::notice;
-use crate::outputs::Arrival;
 
 /// How often partly filled segments of calls are checked. A segment is sent at its second check, so
 /// calls wait at most 5 ms, below what a user would notice.
@@ -452,138 +447,6 @@ impl Shell {
             cause.map(|cause| NoLink { fatal_error: cause.fatal_error.or(earlier_error), ..cause });
         drop(state);
         self.session.attach_changed.notify_all();
-    }
-
-    fn run_actions(&mut self) {
-        self.warn_of_missed_output();
-        for action in std::mem::take(&mut self.actions) {
-            if let Action::Committed { tasks: 1.., .. }
-            | Action::Deliver { .. }
-            | Action::CacheHits { .. }
-            | Action::EndBatch { .. } = action
-            {
-                self.holdups.on_calls_answered();
-            }
-            match action {
-                Action::Send { peer, message } => {
-                    if let FromClient::Attach { .. } = message {
-                        self.attach_sent_at = self.now();
-                    }
-                    if self.blobs.data_plane().is_some() {
-                        self.holdups.on_send(&message);
-                    }
-                    self.send(peer, message);
-                }
-                Action::Deliver { batch, range, segment } => {
-                    self.on_outcomes(batch, range, segment);
-                }
-                Action::Committed { batch, tasks } => {
-                    match self.batches.get(&batch) {
-                        Some(ActiveBatch::Parallel(ParallelBatch {
-                            outbox, first_task, ..
-                        })) => {
-                            outbox.inbox.mark_committed(
-                                outbox.part_index,
-                                tasks.saturating_add(*first_task),
-                            );
-                        }
-                        // Commits only matter for backpressure, which a call of one task does not
-                        // need.
-                        Some(ActiveBatch::SingleCalls(_)) => {}
-                        None => self.session.on_submits_committed(batch, tasks),
-                    }
-                }
-                Action::EndBatch {
-                    batch,
-                    end: BatchEnd::Leaderless { waited, coordinator_reached, .. },
-                } => {
-                    let fatal_error = self.session.fatal_error();
-                    self.end_after_deliveries(
-                        batch,
-                        BatchEnd::Leaderless { waited, coordinator_reached, fatal_error },
-                    );
-                }
-                // `SessionReplaced` follows, and its handler resubmits or ends the batch.
-                Action::EndBatch { batch, end: BatchEnd::Expired }
-                    if self.batches.contains_key(&batch) =>
-                {
-                    self.session.close_batch(batch);
-                }
-                Action::EndBatch { batch, end: end @ BatchEnd::Complete { .. } } => {
-                    self.session.close_batch(batch);
-                    self.route_arrival(Arrival::End(batch, end));
-                }
-                Action::EndBatch { batch, end } => self.end_after_deliveries(batch, end),
-                Action::SlotCount(slots) => {
-                    self.session.slots.store(slots, Ordering::Relaxed);
-                    let mut state = self.session.state();
-                    if !state.has_attached {
-                        state.has_attached = true;
-                        self.session.attach_changed.notify_all();
-                    }
-                }
-                Action::Notes(notes) => self.on_notes(notes),
-                Action::WorkerNames(names) => self.session.worker_names().update(names),
-                Action::BlobWanted { by: node, .. } => {
-                    self.session.request_dial(DialRequest { node, link: None });
-                }
-                Action::Dial { job, worker: node } => {
-                    let worker = node.node.name.clone();
-                    self.dial(node, LinkRequest { job, worker, is_relayed: false });
-                }
-                Action::DialRelay { job, relay, worker } => {
-                    self.dial(relay, LinkRequest { job, worker, is_relayed: true });
-                }
-                Action::SendToWorker { link, message } => self.direct_links.send(link, message),
-                Action::BlobHolders { blob, holders } => {
-                    // If the fetcher has ended, it has already notified the loop.
-                    _ = self.session.send_to_fetcher(FetchOrder::Holders { blob, holders });
-                }
-                Action::CacheHits { batch, range, segment } => {
-                    self.session.settle_cache_hits(batch, range, segment);
-                }
-                Action::CacheResponse { request_id, response } => {
-                    self.session.cache_requests.deliver(request_id, response);
-                }
-                Action::BlobLost(blob) => self.recompute(blob, Requester::Task),
-                Action::AwaitedOutcomes(given) => self.deliver_awaited(given),
-                Action::ValueFetched(id, value) => {
-                    if value.is_err() && self.client.has_leader() {
-                        self.session.value_usage.revoke(&[DataId::Resident(id)]);
-                    }
-                    self.session.on_value_fetched(id, value);
-                }
-                Action::Recovery(message) => self.on_recovery_message(message),
-                Action::RetainArguments { task, arguments } => {
-                    self.recovery.arguments.add_row(task, arguments)
-                }
-                Action::JobOpen(attached) => self.session.detached_job.set_job(Ok(attached)),
-                Action::ProgramStored(by) => self.session.detached_job.set_program_copies(by),
-                Action::JobRefused(reason) => self.session.detached_job.set_job(Err(reason)),
-                Action::JobSummary(summary) => self.session.detached_job.set_summary(summary),
-                Action::PlacementsChanged(news) => self.session.record_placements(news),
-                Action::HoldBlobs { blobs, held } => self.set_blobs_held(blobs, held),
-                Action::SessionReplaced(session) => {
-                    self.session.replace_session_id(session);
-                    self.session.reset_plans();
-                    self.events.extend(self.session.repersist_event());
-                    self.resubmit();
-                    self.resubmit_reruns();
-                }
-                Action::BlobRequestsResent => {
-                    _ = self.session.send_to_fetcher(FetchOrder::RequestsResent);
-                }
-                Action::WarnNoWorkers => notice(
-                    "no worker is connected, so calls are waiting: start `allhands worker` on \
-                     some machine, unless `allhands scale` does that (`allhands status` lists the workers)",
-                ),
-                Action::SendProgram { peer, piece, .. } => {
-                    if let Some(link) = self.coordinator_senders.get(&peer) {
-                        self.upload.send_piece(peer, piece, link.clone());
-                    }
-                }
-            }
-        }
     }
 
     fn send(&self, peer: Peer, message: FromClient) {
