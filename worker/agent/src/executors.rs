@@ -1,4 +1,7 @@
-//! The agent's record of each executor, its events, and what happens to its tasks when it dies.
+//! The agent's record of each executor, and when an idle one is stopped.
+
+mod death;
+mod events;
 
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -6,7 +9,6 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::execution::Awaited;
-use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, ExecutorId, JobId};
 use allhands_common::options::{BatchOptions, Isolation};
 use allhands_common::program::ProgramId;
@@ -14,16 +16,13 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
-use allhands_common::wire::history::Observation;
-use allhands_common::wire::worker::{FromWorker, RangeEnd};
 
-use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
-use super::memory::{Footprint, KillReason};
+use super::memory::Footprint;
 use super::samples::SampledTasks;
 use super::starts::Phase;
 use super::suspended::SuspendedTasks;
-use super::{Agent, AgentAction, ExecutorEvent};
+use super::{Agent, AgentAction};
 
 /// How long an executor may be idle before it is stopped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -31,10 +30,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The shorter idle timeout that applies while the worker has too many executors. Blocked tasks and
 /// slow starts can both cause extra executors.
 const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The most executors that blocked tasks may reserve for themselves. A task needs a process of its
-/// own if its threads make calls. Each executor takes a few MiB and six file descriptors.
-const RESERVED_EXECUTORS_MAX: usize = 256;
 
 /// A process that runs a program.
 #[derive(Debug)]
@@ -99,25 +94,6 @@ pub(crate) struct LoadedPiece {
 
 /// A task of an attempt, by its index in the batch.
 pub(crate) type TaskKey = (AttemptId, u32);
-
-/// Whose fault an executor's death is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Blame {
-    Task(TaskKey),
-    /// One of the executor's tasks is at fault, but it is not known which.
-    Unknown,
-    /// The executor was evicted to free memory, or needed a new workspace.
-    Nobody,
-}
-
-/// How an executor has died.
-#[derive(Debug, Clone, Copy)]
-struct Death<'a> {
-    running: &'a [TaskKey],
-    blame: Blame,
-    cause: &'a Cause,
-    task_samples: &'a SampledTasks,
-}
 
 /// The cap on a piece's expected run time. It is also used if the run time is unknown.
 const EXPECTED_NS_MAX: u64 = 1 << 40;
@@ -300,6 +276,19 @@ impl Executor {
         Some(gone.piece)
     }
 
+    /// Forgets tasks that have an outcome, wherever they were: in a piece, blocked or resumed.
+    fn remove_ended(&mut self, attempt: AttemptId, range: TaskRange) {
+        for loaded in self.pieces.iter_mut().filter(|loaded| loaded.piece.attempt == attempt) {
+            loaded.unfinished.remove(range);
+        }
+
+        let ended = (attempt, range.start)..(attempt, range.end);
+        self.reserved_by.take_if(|task| ended.contains(task));
+        self.resumed.remove_range(ended);
+        self.suspended.remove_range(attempt, range);
+        self.watches.remove_range(attempt, range);
+    }
+
     /// Recomputes `expected_run_ns`, for the invariant check.
     pub(crate) fn recompute_expected_run_ns(&self) -> u64 {
         self.pieces.iter().map(|loaded| loaded.expected_run_ns).sum()
@@ -307,138 +296,6 @@ impl Executor {
 }
 
 impl Agent {
-    pub(crate) fn handle_executor_event(
-        &mut self,
-        now: Instant,
-        id: ExecutorId,
-        event: ExecutorEvent,
-        out: &mut Vec<AgentAction>,
-    ) {
-        match event {
-            ExecutorEvent::Ready => self.handle_executor_started(now, id, out),
-            ExecutorEvent::FilterQuestion(..) => {}
-            ExecutorEvent::SubscribedToCancel => {
-                if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.gets_cancel_notices = true;
-                }
-            }
-            ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies } => {
-                if let Some(executor) = self.executors.get_mut(&id) {
-                    let theirs = executor.pieces.iter_mut().filter(|l| l.piece.attempt == attempt);
-                    for loaded in theirs {
-                        loaded.unfinished.remove(range);
-                    }
-                    executor.work_changed_at = now;
-                    let theirs = (attempt, range.start)..(attempt, range.end);
-                    executor.reserved_by.take_if(|task| theirs.contains(task));
-                    executor.resumed.remove_range(theirs);
-                    executor.suspended.remove_range(attempt, range);
-                    executor.watches.remove_range(attempt, range);
-                }
-                self.release_if_idle(id);
-                self.record_task_time(attempt, range.len(), run_us);
-                self.decay_memory_need(id, attempt);
-                let mut dependencies = dependencies;
-                if let Some(attempt_state) = self.attempts.get(&attempt) {
-                    // A task that has noticed its cancellation may return a partial value. That
-                    // would count if the attempt was cancelled only because another one runs the
-                    // same task.
-                    if attempt_state.cancelled {
-                        return self.end_without_outcome(attempt, range, RangeEnd::Cancelled);
-                    }
-                    dependencies.extend(attempt_state.chain_dependencies(range));
-                }
-                self.complete_or_defer(attempt, range, segment, run_us, dependencies);
-            }
-            ExecutorEvent::Blocked { attempt, index, awaited, returned, run_us } => {
-                if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.gets_cancel_notices = true;
-                }
-                self.suspend_task(id, (attempt, index), awaited, run_us, returned, now);
-            }
-            ExecutorEvent::ReservesProcess { attempt, index, has_calling_threads } => {
-                let most =
-                    if has_calling_threads { RESERVED_EXECUTORS_MAX } else { self.executors_max() };
-                let reserved = self
-                    .executors
-                    .iter()
-                    .filter(|(other, one)| **other != id && one.is_reserved())
-                    .count();
-                if let Some(executor) = self.executors.get_mut(&id).filter(|_| reserved < most) {
-                    executor.reserved_by = Some((attempt, index));
-                }
-            }
-            ExecutorEvent::Resumed { attempt, index } => self.resume_task(id, attempt, index),
-            ExecutorEvent::Called(child) => self.queue_call(id, child),
-            ExecutorEvent::Notes(notes) => self.report_notes(notes, out),
-            ExecutorEvent::Stack { attempt, index, text } => {
-                self.record_stack(now, id, (attempt, index), text);
-            }
-            ExecutorEvent::Observed(attempt, what) => {
-                if let Observation::Call { task, text } = &what
-                    && let Some(executor) = self.executors.get_mut(&id)
-                {
-                    executor.task_samples.record_call_text((attempt, task.index), text);
-                }
-                self.report_observation(attempt, what, out);
-            }
-            ExecutorEvent::Watches { attempt, index, awaited } => {
-                self.watch(id, (attempt, index), awaited, now, out);
-            }
-            ExecutorEvent::Polls { awaited } => self.forward_poll(id, awaited, out),
-            ExecutorEvent::Cancels { batch, tasks } => {
-                self.cancel_tasks(id, batch, tasks, out);
-            }
-            ExecutorEvent::CancelsJob { attempt, group, reason } => {
-                let batch = self.attempts.get(&attempt).map(|attempt| attempt.batch);
-                if let Some(batch_state) = batch.and_then(|batch| self.batches.get(&batch)) {
-                    let job = batch_state.data.job;
-                    self.send_cancel(FromWorker::CancelJob { job, group, reason }, out);
-                }
-            }
-            ExecutorEvent::Finished { attempt } => self.handle_piece_finished(now, id, attempt),
-            ExecutorEvent::TakenBack { attempt, range } => {
-                self.handle_tasks_taken_back(now, id, attempt, range);
-            }
-            ExecutorEvent::Outdated => {
-                if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.is_outdated = true;
-                }
-            }
-            ExecutorEvent::FetchIsSlow => {
-                if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.slow_fetches += 1;
-                }
-            }
-            ExecutorEvent::SlowFetchEnded => {
-                if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.slow_fetches = executor.slow_fetches.saturating_sub(1);
-                }
-            }
-            ExecutorEvent::OutOfMemory => {
-                if let Some(executor) = self.executors.get_mut(&id) {
-                    // If other executors held memory too, a death during the start does not count
-                    // against the program.
-                    executor.is_stopping |= executor.footprint.others_hold_memory;
-                    executor.footprint.kill_reason.get_or_insert(KillReason::OutOfMemory);
-                }
-            }
-            ExecutorEvent::Died { running, culprit, cause } => {
-                self.handle_executor_death(id, &running, culprit, &cause, out);
-            }
-        }
-    }
-
-    /// Removes a finished piece from its executor.
-    fn handle_piece_finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
-        let Some(executor) = self.executors.get_mut(&id) else { return };
-        if executor.remove_piece(attempt).is_none() {
-            return;
-        }
-        executor.work_changed_at = now;
-        self.release_if_idle(id);
-    }
-
     /// Frees the resources of an executor without work, except the custom resources of its blocked
     /// tasks. Memory can be freed here because the leader accounts for it: a blocked task's memory
     /// goes only to the tasks that it waits for.
@@ -453,176 +310,6 @@ impl Agent {
             core::mem::swap(&mut executor.allocated.custom, &mut before.custom);
         }
         self.free.add(&before);
-    }
-
-    /// Handles unstarted tasks that were taken back from an executor.
-    fn handle_tasks_taken_back(
-        &mut self,
-        now: Instant,
-        id: ExecutorId,
-        attempt: AttemptId,
-        range: TaskRange,
-    ) {
-        if range.is_empty() {
-            // The executor had already started all the tasks, and its report is on the way.
-            if let Some(executor) = self.executors.get_mut(&id) {
-                executor.no_steal_until = now + STEAL_DELAY;
-            }
-            return self.end_retraction(attempt);
-        }
-        if let Some(executor) = self.executors.get_mut(&id) {
-            for LoadedPiece { piece, unfinished, .. } in &mut executor.pieces {
-                if piece.attempt == attempt && piece.range.covers(range) {
-                    piece.range.end = range.start;
-                    unfinished.remove(range);
-                }
-            }
-        }
-        match self.attempts.get(&attempt) {
-            Some(attempt_state) if attempt_state.cancelled => {
-                self.end_without_outcome(attempt, range, RangeEnd::Cancelled);
-            }
-            Some(attempt_state) => {
-                let wanted = attempt_state.tasks_to_return > 0;
-                self.waiting_pieces.push_front(Piece { attempt, range });
-                if wanted {
-                    self.return_waiting_pieces(attempt);
-                    self.end_retraction(attempt);
-                }
-            }
-            None => {}
-        }
-    }
-
-    /// Handles an executor's death. If exactly one task ran, that task is charged; if several ran,
-    /// the culprit is unknown. Unstarted tasks go to another executor of this worker.
-    fn handle_executor_death(
-        &mut self,
-        id: ExecutorId,
-        running: &[(AttemptId, u32)],
-        culprit: Option<(AttemptId, u32)>,
-        cause: &Cause,
-        out: &mut Vec<AgentAction>,
-    ) {
-        let Some(executor) = self.executors.remove(&id) else { return };
-        self.free.add(&executor.allocated);
-        // If the executor has no tasks of its first job, that job may have ended before sending its
-        // files. The failed start then does not count against other jobs.
-        let mut batches = executor.pieces.iter().filter_map(|one| self.batch_of(one.piece.attempt));
-        let has_first_job = batches.any(|batch| batch.data.job == executor.first_job);
-        if !executor.phase.has_started() && !executor.is_stopping && has_first_job {
-            // Only the files of these calls are missing. The program's other calls may need
-            // different files, so the program has not failed.
-            if matches!(cause, Cause::Unlent { .. }) {
-                for LoadedPiece { piece, .. } in &executor.pieces {
-                    self.end_without_outcome(
-                        piece.attempt,
-                        piece.range,
-                        RangeEnd::Refused { cause: cause.clone() },
-                    );
-                }
-                return;
-            }
-            if self.programs.record_failed_start(executor.kind.program) {
-                self.waiting_pieces.extend(executor.pieces.iter().map(|loaded| loaded.piece));
-                let message = match cause {
-                    Cause::Program { message } => message.clone(),
-                    _ => alloc::format!("the program does not start on this worker: {cause}"),
-                };
-                return self
-                    .handle_program_failure(executor.kind.program, &Cause::Program { message });
-            }
-        }
-        // If the executor was killed to stop a cancelled task, no other task is to blame.
-        let cancelled = |id: &AttemptId| self.attempts.get(id).is_some_and(|a| a.cancelled);
-        let begun = executor.suspended.tasks().chain(&executor.resumed);
-        let stopped = running.iter().chain(begun).find(|(id, _)| cancelled(id)).copied();
-        // The task that timed out may have ended at the last moment, and another may have started.
-        let is_late = matches!(cause, Cause::TimedOut { .. });
-        let is_for_memory =
-            executor.footprint.kill_reason.is_some() && !is_late && stopped.is_none();
-        let verdict =
-            is_for_memory.then(|| self.classify_memory_kill(&executor, running, cause, out));
-        let blame = match (culprit.or(stopped), running) {
-            (Some(task), _) => Blame::Task(task),
-            _ if verdict == Some(None) || executor.is_outdated => Blame::Nobody,
-            (None, [only]) if !is_late => Blame::Task(*only),
-            (None, _) => Blame::Unknown,
-        };
-        let cause = verdict.as_ref().and_then(Option::as_ref).unwrap_or(cause);
-        let death = Death { running, blame, cause, task_samples: &executor.task_samples };
-        for LoadedPiece { piece, unfinished, .. } in &executor.pieces {
-            self.recover_unfinished_tasks(piece.attempt, unfinished, death, false);
-        }
-        // Resumed and blocked tasks belong to no piece, so they are recovered separately.
-        let begun = executor.resumed.iter().chain(executor.suspended.tasks());
-        for (attempt, index) in begun {
-            let open = RangeSet::from_range(TaskRange::new(*index, *index + 1));
-            self.recover_unfinished_tasks(*attempt, &open, death, true);
-        }
-        self.return_pieces_if_draining();
-    }
-
-    /// Reports or requeues the tasks of a dead executor's piece that have no outcome.
-    fn recover_unfinished_tasks(
-        &mut self,
-        id: AttemptId,
-        open: &RangeSet,
-        death: Death<'_>,
-        waited: bool,
-    ) {
-        let Death { running, blame, cause, task_samples } = death;
-        let Some(attempt) = self.attempts.get(&id) else { return };
-        let cancelled = attempt.cancelled;
-        let batch = self.batches.get(&attempt.batch);
-        let idempotent = batch.is_none_or(|batch| batch.data.spec.policy.idempotent);
-        let mut rest = open.clone();
-        let begun = running.iter().filter(|(of, _)| *of == id).map(|(_, index)| *index + 1).max();
-        for (_, index) in running.iter().filter(|(of, index)| *of == id && open.contains(*index)) {
-            let one = TaskRange::new(*index, *index + 1);
-            let is_culprit = blame == Blame::Task((id, *index));
-            let innocent = !is_culprit && blame != Blame::Unknown;
-            if innocent && idempotent && !cancelled {
-                continue;
-            }
-            rest.remove(one);
-            if let Cause::TimedOut { limit_ms } = cause
-                && is_culprit
-                && !cancelled
-                && let Some(outcome) =
-                    self.timeout_outcome_with_stack(task_samples, (id, *index), cause)
-            {
-                self.complete_or_defer(id, one, outcome, limit_ms.saturating_mul(1000), Vec::new());
-                continue;
-            }
-            let how = match is_culprit {
-                _ if cancelled => RangeEnd::Cancelled,
-                true => RangeEnd::Killed { cause: cause.clone() },
-                false => RangeEnd::Bystander,
-            };
-            self.end_without_outcome(id, one, how);
-        }
-        for range in rest.iter() {
-            if cancelled {
-                self.end_without_outcome(id, range, RangeEnd::Cancelled);
-                continue;
-            }
-            let begun = if waited { range.end } else { begun.unwrap_or(0) };
-            let cut = begun.clamp(range.start, range.end);
-            let begun = TaskRange::new(range.start, cut);
-            let unbegun = TaskRange::new(cut, range.end);
-            if !unbegun.is_empty() {
-                self.waiting_pieces.push_front(Piece { attempt: id, range: unbegun });
-            }
-            // The next try is a new attempt, which the leader must number.
-            if !begun.is_empty() {
-                self.end_without_outcome(
-                    id,
-                    begun,
-                    if idempotent { RangeEnd::Interrupted } else { RangeEnd::Bystander },
-                );
-            }
-        }
     }
 
     /// Moves an attempt's pieces from executors that are not ready back to the waiting queue.

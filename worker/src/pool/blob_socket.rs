@@ -18,7 +18,7 @@ use allhands_agent::ExecutorEvent;
 use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
-use allhands_common::id::{AttemptId, BlobId, ExecutorId, TaskId};
+use allhands_common::id::{BlobId, ExecutorId};
 use allhands_common::net::spawn::{JoinSet, spawn_blocking};
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::executor::{
@@ -62,6 +62,35 @@ impl LentFiles {
     }
 }
 
+/// A request, with the descriptors that came with it.
+struct ReceivedRequest {
+    request: BlobRequest,
+    reply_socket: OwnedFd,
+    /// The file or pipe with the data to store.
+    file: Option<OwnedFd>,
+}
+
+impl ReceivedRequest {
+    fn decode(message: &[u8], descriptors: Vec<OwnedFd>) -> io::Result<Self> {
+        let request = codec::decode(message).map_err(io::Error::other)?;
+
+        let mut descriptors = descriptors.into_iter();
+        let Some(reply_socket) = descriptors.next() else {
+            return Err(io::Error::other(
+                "an executor process requested data, but passed no socket for the reply; this is \
+                 a bug in allhands",
+            ));
+        };
+        Ok(Self { request, reply_socket, file: descriptors.next() })
+    }
+}
+
+/// An array that its task lets go of before it ends.
+struct ReleasedArray {
+    producer: Producer,
+    blob: BlobId,
+}
+
 /// Answers an executor's requests on `blob_socket` until the executor closes it.
 ///
 /// # Errors
@@ -75,9 +104,12 @@ pub(super) async fn serve(
     rustix::io::ioctl_fionbio(&blob_socket, true)?;
     #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
     let blob_socket = AsyncFd::with_interest(blob_socket, Interest::READABLE)?;
+    let mut store_full = blobs.subscribe_store_full();
+
+    // A stream lasts as long as its task likes, so streams must not use up the room for requests.
     let mut requests = JoinSet::new();
     let mut streams = JoinSet::new();
-    let mut store_full = blobs.subscribe_store_full();
+
     loop {
         let receiving = blob_socket.async_io(Interest::READABLE, |socket| {
             fd_passing::receive(socket, BLOB_REQUEST_BYTES_MAX)
@@ -90,7 +122,8 @@ pub(super) async fn serve(
                 continue;
             }
         };
-        let (message, files) = match received {
+
+        let (message, descriptors) = match received {
             Ok(received) => received,
             // The reply socket could not be received, and was closed. The requester notices that.
             Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
@@ -102,23 +135,19 @@ pub(super) async fn serve(
             }
             Err(error) => return Err(error),
         };
+        // An empty message means that the executor has closed the socket.
         if message.is_empty() {
             return Ok(());
         }
-        let request: BlobRequest = codec::decode(&message).map_err(io::Error::other)?;
-        let mut files = files.into_iter();
-        let Some(reply) = files.next() else {
-            return Err(io::Error::other(
-                "an executor process requested data, but passed no socket for the reply; this is \
-                 a bug in allhands",
-            ));
-        };
-        let file = files.next();
-        let others = match request {
+        let received = ReceivedRequest::decode(&message, descriptors)?;
+
+        let in_progress = match received.request {
+            // Waiting for room could deadlock: the task may end its other streams only later.
             BlobRequest::Stream { .. } => {
                 while streams.try_join_next().is_some() {}
                 if streams.len() >= STREAMS_MAX {
-                    _ = send_reply(&reply, &BlobReply::Refused(too_many_streams()), None);
+                    let refusal = BlobReply::Refused(too_many_streams());
+                    _ = send_reply(&received.reply_socket, &refusal, None);
                     continue;
                 }
                 &mut streams
@@ -135,51 +164,71 @@ pub(super) async fn serve(
                 &mut requests
             }
         };
-        let blobs = blobs.clone();
-        let handle = Rc::clone(handle);
-        let events = events.clone();
-        others.spawn_local(async move {
-            let (response, file) = match request {
-                BlobRequest::Borrow { content, start, end } => {
-                    lend(blobs, content, start..end, &handle, &events).await
-                }
-                BlobRequest::Deposit { task, bytes } | BlobRequest::Result { task, bytes } => {
-                    let is_result = matches!(request, BlobRequest::Result { .. });
-                    let keep = match is_result && handle.is_only_for_program(task) {
-                        true => Blobs::store_result_for_program,
-                        false => Blobs::store_result,
-                    };
-                    let keep =
-                        move |(of, file)| spawn_blocking(move || keep(&blobs, of, file, bytes));
-                    (
-                        reply_when_stored(check_deposit(handle.find_task(task), file).map(keep))
-                            .await,
-                        None,
-                    )
-                }
-                BlobRequest::Stream { task } => {
-                    let stream = move |(of, file)| {
-                        run_on_new_thread(move || blobs.store_from_pipe(of, file))
-                    };
-                    (
-                        reply_when_stored(check_deposit(handle.find_task(task), file).map(stream))
-                            .await,
-                        None,
-                    )
-                }
-                BlobRequest::Release { task, blob } => {
-                    let released = handle.find_task(task).map(|it| (it.attempt, it.task, blob.id));
-                    (release_and_measure(blobs, released).await, None)
-                }
-                BlobRequest::Room => (release_and_measure(blobs, None).await, None),
-            };
-            if let BlobReply::Lent { in_place: Some(file), .. } = &response {
-                handle.lent_files.0.borrow_mut().insert(*file);
-            }
-            // Sending fails only if the executor is gone.
-            _ = send_reply(&reply, &response, file.as_ref());
-        });
+        in_progress.spawn_local(answer(received, blobs.clone(), Rc::clone(handle), events.clone()));
     }
+}
+
+/// Carries out one request, and sends the reply.
+async fn answer(
+    received: ReceivedRequest,
+    blobs: Blobs,
+    handle: Rc<ExecutorHandle>,
+    events: EventSender,
+) {
+    let ReceivedRequest { request, reply_socket, file } = received;
+
+    let mut lent_file = None;
+    let reply = match request {
+        BlobRequest::Borrow { content, start, end } => {
+            let (reply, file) = lend(blobs, content, start..end, &handle, &events).await;
+            lent_file = file;
+            reply
+        }
+        BlobRequest::Result { task, bytes } if handle.is_only_for_program(task) => {
+            let store = Blobs::store_result_for_program;
+            store_file(blobs, store, handle.find_task(task), file, bytes).await
+        }
+        BlobRequest::Deposit { task, bytes } | BlobRequest::Result { task, bytes } => {
+            store_file(blobs, Blobs::store_result, handle.find_task(task), file, bytes).await
+        }
+        BlobRequest::Stream { task } => store_stream(blobs, handle.find_task(task), file).await,
+        BlobRequest::Release { task, blob } => {
+            let released = handle.find_task(task).map(|StartedTask { attempt, task, .. }| {
+                ReleasedArray { producer: Producer { attempt, task }, blob: blob.id }
+            });
+            release_and_measure(blobs, released).await
+        }
+        BlobRequest::Room => release_and_measure(blobs, None).await,
+    };
+
+    // If the program shortens a file that is mapped in place, the executor crashes. The error can
+    // then name the file.
+    if let BlobReply::Lent { in_place: Some(file), .. } = &reply {
+        handle.lent_files.0.borrow_mut().insert(*file);
+    }
+
+    // Sending fails only if the executor is gone.
+    _ = send_reply(&reply_socket, &reply, lent_file.as_ref());
+}
+
+/// Stores the first `bytes` bytes of a file that a task has handed in.
+async fn store_file(
+    blobs: Blobs,
+    store: fn(&Blobs, Producer, OwnedFd, u64) -> Result<BlobRef, Cause>,
+    by: Option<StartedTask>,
+    file: Option<OwnedFd>,
+    bytes: u64,
+) -> BlobReply {
+    let start =
+        move |(producer, file)| spawn_blocking(move || store(&blobs, producer, file, bytes));
+    reply_when_stored(check_deposit(by, file).map(start)).await
+}
+
+/// Stores the array that a task writes into a pipe.
+async fn store_stream(blobs: Blobs, by: Option<StartedTask>, pipe: Option<OwnedFd>) -> BlobReply {
+    let start =
+        move |(producer, pipe)| run_on_new_thread(move || blobs.store_from_pipe(producer, pipe));
+    reply_when_stored(check_deposit(by, pipe).map(start)).await
 }
 
 async fn lend(
@@ -214,13 +263,10 @@ async fn lend(
     }
 }
 
-async fn release_and_measure(
-    blobs: Blobs,
-    released: Option<(AttemptId, TaskId, BlobId)>,
-) -> BlobReply {
+async fn release_and_measure(blobs: Blobs, released: Option<ReleasedArray>) -> BlobReply {
     let room = spawn_blocking(move || {
-        if let Some((attempt, task, blob)) = released {
-            blobs.release_early(Producer { attempt, task }, &blob);
+        if let Some(ReleasedArray { producer, blob }) = released {
+            blobs.release_early(producer, &blob);
         }
         let usage = blobs.store().ok()?.usage();
         Some(usage.quota_bytes.saturating_sub(usage.pinned_bytes))

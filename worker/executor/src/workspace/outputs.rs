@@ -170,6 +170,8 @@ impl OutputTracker {
         sqlite::has_same_pages(&before, &after).ok()
     }
 
+    /// Packs the files of the task that has ended, warns of those that do not come back, and resets
+    /// the output paths for the next task.
     pub(super) fn collect(
         &mut self,
         layout: &Layout,
@@ -178,98 +180,178 @@ impl OutputTracker {
         warnings: &mut Vec<Warning>,
     ) -> Result<Option<OutcomeFiles>, Cause> {
         let Some(mut inheritance) = self.inheritance.take() else { return Ok(None) };
-        if !layout.shared.is_empty() {
-            let new = self.placements.add_task(layout.root.is_none(), inheritance.is_in_pipeline());
-            warnings.extend(new.map(|it| Warning { subject: it.into(), text: it.into() }));
-        }
-        let of_others = inheritance.take_warnings().into_iter();
-        warnings.extend(of_others.map(|(subject, text)| Warning { subject: subject.into(), text }));
+        self.warn_of_other_tasks(layout, &mut inheritance, warnings);
         let Some(root) = &layout.root else { return Ok(None) };
-        let mut warn = |about: &str, text: String| {
-            warnings.extend(
-                (end.has_value || end.recurs).then(|| Warning { subject: about.into(), text }),
-            );
+
+        // No file of a failed task comes back, so warnings about single ones would only mislead.
+        let mut warn = |subject: &str, text: Option<String>| {
+            if end.has_value || end.recurs {
+                warnings.extend(text.map(|text| Warning { subject: subject.into(), text }));
+            }
         };
-        if inheritance.has_unawaited_calls(end) {
-            let text = "a task has ended without waiting for a call that it has submitted. What \
-                        that call writes to the outputs does not come back: let the task wait for \
-                        it, or return its execution";
-            warn("unread", text.into());
-        }
+        warn("unread", unawaited_calls_warning(&mut inheritance, end));
+
         let changes = self.baseline.changes(layout).map_err(to_cause)?;
         let changed = self.changed_paths(layout, updates, &inheritance, &changes);
-        let mut files = changes.written.iter().filter(|(_, stat)| stat.is_file()).peekable();
-        // Libraries such as HDF5 lock each file that they create, which harms nobody.
-        let is_relied_on = |path: &Path| {
-            updates.has(path, Update::LockOfContents)
-                && self.baseline.had_file(path)
-                && changed.contains_key(path)
-        };
-        if let Some((path, _)) = files.clone().find(|(path, _)| is_relied_on(path)) {
-            warn(LOCK_SUBJECT, lock_warning(layout.display_path(path)));
+        let still_open = self.note_open_files(&changes, &changed);
+
+        let locked = self.find_locked_file(updates, &changes, &changed);
+        warn(LOCK_SUBJECT, locked.map(|path| lock_warning(layout.display_path(path))));
+        if end.recurs {
+            warn("round", round_warning(layout, &inheritance, &changes, &changed));
         }
-        let open = files.peek().map(|_| proc::files_open_for_writing()).unwrap_or_default();
-        let mut still_open = files.clone().filter(|(_, it)| open.contains(&(it.dev(), it.ino())));
-        let connected = still_open.clone().filter_map(|(path, _)| sqlite::database_of(path));
-        self.connected_databases.extend(connected.map(Path::to_owned));
-        self.is_spoiled |= changed.keys().any(|path| self.is_connected_to(path));
-        let first =
-            files.find(|(path, _)| changed.contains_key(*path) && !inheritance.is_inherited(path));
-        let first = first.map(|(path, _)| layout.display_path(path).display());
-        if let Some(path) = first.filter(|_| end.recurs) {
-            warn(
-                "round",
-                format!(
-                    "{path} does not come back: only the last round of a recurring task has outputs"
-                ),
-            );
-        }
-        if let Some((path, _)) = still_open.next() {
-            let path = layout.display_path(path).display();
-            warn(
-                "open",
-                format!(
-                    "a task has ended while {path} was still open. What is written to it later does \
-                 not come back: close the file in the task"
-                ),
-            );
-        }
+        warn("open", still_open.map(|path| open_file_warning(layout, path)));
+
         if end.has_value {
             // A command may have ignored a failed write.
             full_disk::check(None);
         }
-        let collected = match self.is_incomplete || end.has_value && end.disk.was_full() {
-            true => Err(full_disk::cause("")),
-            false if !end.has_value => Ok(None),
-            false => inheritance.finish(layout, root, changed, end).map_err(to_cause),
+        // A task that has found or left incomplete files must run again, whatever it has returned.
+        let collected = if self.is_incomplete || end.has_value && end.disk.was_full() {
+            Err(full_disk::cause(""))
+        } else if end.has_value {
+            inheritance.finish(layout, root, changed, end).map_err(to_cause)
+        } else {
+            Ok(None)
         };
-        let mut removed = changes.removed.iter().filter(|(_, is_directory)| !**is_directory);
-        let removed = removed.find(|(path, _)| !layout.is_shared(path)).map(|(path, _)| path);
-        if let Some(path) = removed.or(inheritance.removed_file.as_ref()) {
-            let path = layout.display_path(path).display();
-            warn(
-                "removed",
-                format!(
-                    "a task has removed {path}, but only on its worker: remove it in the program"
-                ),
-            );
-        }
-        if let Some(path) = inheritance.unforwarded_file(layout, end) {
-            // A caller that follows forwarded executions gets only the last outcome.
-            let path = layout.display_path(path).display();
-            let text = format!(
-                "a task has written {path}, and has returned an execution. If another task has \
-                 called it, the file may not come back: write it to a shared folder before \
-                 submitting that call, or wait for the execution and return its value"
-            );
-            warn("forwarded", text);
-        }
+        warn("removed", removal_warning(layout, &inheritance, &changes));
+        warn("forwarded", forwarding_warning(layout, &inheritance, end));
+
+        // The paths are reset even if collecting has failed, or the next task would send these
+        // files as its own.
         let is_sent = matches!(collected, Ok(Some(_)));
         repairs.remember_directories(&self.baseline, &changes);
         let restored = self.baseline.restore(layout, &changes, is_sent);
         self.is_incomplete = restored.as_ref().is_err_and(is_full);
         restored.map_err(to_cause).and(collected)
     }
+
+    /// Adds the warnings that concern the files of other tasks too. They hold however this task has
+    /// ended.
+    fn warn_of_other_tasks(
+        &mut self,
+        layout: &Layout,
+        inheritance: &mut Inheritance,
+        warnings: &mut Vec<Warning>,
+    ) {
+        if !layout.shared.is_empty() {
+            let subjects =
+                self.placements.add_task(layout.root.is_none(), inheritance.is_in_pipeline());
+            warnings.extend(
+                subjects.map(|subject| Warning { subject: subject.into(), text: subject.into() }),
+            );
+        }
+
+        for (subject, text) in inheritance.take_warnings() {
+            warnings.push(Warning { subject: subject.into(), text });
+        }
+    }
+
+    /// Notes the databases to which the task has left a connection, and whether that spoils this
+    /// process. Returns the first written file that is still open.
+    fn note_open_files<'a>(
+        &mut self,
+        changes: &'a Changes,
+        changed: &ChangedPaths,
+    ) -> Option<&'a Path> {
+        // A task that has written nothing does not pay for reading `/proc`.
+        let has_written = written_files(changes).next().is_some();
+        let open = if has_written { proc::files_open_for_writing() } else { Vec::new() };
+
+        let mut first = None;
+        for (path, stat) in written_files(changes) {
+            if open.contains(&(stat.dev(), stat.ino())) {
+                first.get_or_insert(path);
+                if let Some(database) = sqlite::database_of(path) {
+                    self.connected_databases.insert(database.to_owned());
+                }
+            }
+        }
+
+        self.is_spoiled |= changed.keys().any(|path| self.is_connected_to(path));
+        first
+    }
+
+    /// A file that the task has changed under a lock, which other tasks do not see.
+    fn find_locked_file<'a>(
+        &self,
+        updates: &Updates,
+        changes: &'a Changes,
+        changed: &ChangedPaths,
+    ) -> Option<&'a Path> {
+        // Libraries such as HDF5 lock each file that they create, which harms nobody.
+        written_files(changes).map(|(path, _)| path).find(|&path| {
+            updates.has(path, Update::LockOfContents)
+                && self.baseline.had_file(path)
+                && changed.contains_key(path)
+        })
+    }
+}
+
+/// The regular files that the task has written.
+fn written_files(changes: &Changes) -> impl Iterator<Item = (&Path, &Metadata)> {
+    let files = changes.written.iter().filter(|(_, stat)| stat.is_file());
+    files.map(|(path, stat)| (path.as_path(), stat))
+}
+
+fn unawaited_calls_warning(inheritance: &mut Inheritance, end: &TaskEnd<'_>) -> Option<String> {
+    let text = "a task has ended without waiting for a call that it has submitted. What that call \
+                writes to the outputs does not come back: let the task wait for it, or return its \
+                execution";
+    inheritance.has_unawaited_calls(end).then(|| text.into())
+}
+
+/// The warning for a round that is not the last, if it has written a file of its own.
+fn round_warning(
+    layout: &Layout,
+    inheritance: &Inheritance,
+    changes: &Changes,
+    changed: &ChangedPaths,
+) -> Option<String> {
+    let (path, _) = written_files(changes)
+        .find(|&(path, _)| changed.contains_key(path) && !inheritance.is_inherited(path))?;
+
+    let path = layout.display_path(path).display();
+    Some(format!("{path} does not come back: only the last round of a recurring task has outputs"))
+}
+
+fn open_file_warning(layout: &Layout, path: &Path) -> String {
+    let path = layout.display_path(path).display();
+    format!(
+        "a task has ended while {path} was still open. What is written to it later does not come \
+         back: close the file in the task"
+    )
+}
+
+/// The warning for a removed file. Only in a shared folder does a removal come back.
+fn removal_warning(
+    layout: &Layout,
+    inheritance: &Inheritance,
+    changes: &Changes,
+) -> Option<String> {
+    let mut files = changes.removed.iter().filter(|(_, is_directory)| !**is_directory);
+    let removed = files.find(|(path, _)| !layout.is_shared(path)).map(|(path, _)| path);
+    let path = removed.or(inheritance.removed_file.as_ref())?;
+
+    let path = layout.display_path(path).display();
+    Some(format!("a task has removed {path}, but only on its worker: remove it in the program"))
+}
+
+/// The warning for a file of a task that has returned an execution. A caller that follows forwarded
+/// executions gets only the last outcome.
+fn forwarding_warning(
+    layout: &Layout,
+    inheritance: &Inheritance,
+    end: &TaskEnd<'_>,
+) -> Option<String> {
+    let path = inheritance.unforwarded_file(layout, end)?;
+
+    let path = layout.display_path(path).display();
+    Some(format!(
+        "a task has written {path}, and has returned an execution. If another task has called it, \
+         the file may not come back: write it to a shared folder before submitting that call, or \
+         wait for the execution and return its value"
+    ))
 }
 
 fn is_special(stat: &Metadata) -> bool {

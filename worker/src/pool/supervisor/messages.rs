@@ -21,6 +21,14 @@ use allhands_common::wire::worker::ChildCall;
 use super::{Supervisor, send_notes};
 use crate::pool::handle::{KillReason, StartedTask};
 
+/// The load whose outcomes were recorded.
+struct RecordedLoad {
+    batch: BatchId,
+    attempt: AttemptId,
+    /// The tasks that the executor did not start. Empty unless the load is finished.
+    returned: TaskRange,
+}
+
 impl Supervisor {
     /// Handles one message. Sets `ready` at the executor's greeting.
     ///
@@ -45,20 +53,21 @@ impl Supervisor {
                 self.handle.is_muted.set(false);
                 self.emit(ExecutorEvent::Ready).await;
             }
-            FromExecutor::Outcomes(loads) => {
-                self.flush_output().await;
-                for Outcomes { load_sequence, parts, finished } in loads {
-                    let (batch, attempt, returned) =
-                        self.record_outcomes(load_sequence, &parts, finished)?;
-                    for part in parts {
-                        self.emit(self.outcomes_event(batch, attempt, part)).await;
-                    }
-                    if !returned.is_empty() {
-                        self.emit(ExecutorEvent::TakenBack { attempt, range: returned }).await;
-                    }
-                    if finished {
-                        self.emit(ExecutorEvent::Finished { attempt }).await;
-                    }
+
+            // Tasks that start, block and end.
+            FromExecutor::TaskStarted { task, text } => {
+                if let Some(StartedTask { attempt, task, .. }) = self.handle.find_task(task) {
+                    let call = Observation::Call { task, text: truncate_text(&text) };
+                    self.emit(ExecutorEvent::Observed(attempt, call)).await;
+                }
+            }
+            FromExecutor::Outcomes(loads) => self.receive_outcomes(loads).await?,
+            FromExecutor::Reserve { task, is_needed: has_calling_threads } => {
+                if let Some(StartedTask { attempt, task, .. }) = self.handle.find_task(task) {
+                    let index = task.index;
+                    let event =
+                        ExecutorEvent::ReservesProcess { attempt, index, has_calling_threads };
+                    self.emit(event).await;
                 }
             }
             FromExecutor::Blocked { task, awaited, run_us } => {
@@ -73,130 +82,165 @@ impl Supervisor {
                 self.handle.changed.notify_one();
             }
             FromExecutor::LateOutcome { task, part } => {
-                self.flush_output().await;
-                let StartedTask { attempt, task: TaskId { batch, index }, .. } =
-                    self.find_once_blocked(task)?;
-                let tasks =
-                    Segment::parse(part.segment.bytes.clone()).map(|part| part.task_count());
-                if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
-                    return Err(format!(
-                        "the executor process sent an invalid result for task {index}; this is a \
-                         bug in allhands"
-                    ));
-                }
-                self.handle.once_blocked.borrow_mut().remove(&task);
-                self.emit(self.outcomes_event(batch, attempt, part)).await;
+                self.receive_late_outcome(task, part).await?
             }
-            FromExecutor::Notes(messages) => {
-                let fits = |one: &TaskMessage| match one {
-                    TaskMessage::Line(line) => line.fits(),
-                    TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => true,
-                };
-                let messages = messages.into_iter().filter(|(_, one)| fits(one));
-                let notes = messages.filter_map(|(task, one)| {
-                    let StartedTask { attempt, task, .. } = self.handle.find_task(task)?;
-                    Some(Note { task, attempt, said: one })
-                });
-                send_notes(&self.events, self.handle.executor, notes.take(NOTES_MAX).collect())
-                    .await;
+
+            // What running tasks ask for.
+            FromExecutor::Submit(submitted) => {
+                let call = self.check_submission(*submitted)?;
+                self.emit(ExecutorEvent::Called(call)).await;
             }
-            FromExecutor::Watch { task, awaited } => {
-                if awaited.len() > WATCHED_OUTCOMES_MAX {
-                    return Err(format!(
-                        "the executor asked for {} results in one message, over the limit of \
-                         {WATCHED_OUTCOMES_MAX}; this is a bug in allhands",
-                        awaited.len()
-                    ));
-                }
-                // The watch of a task that has ended is ignored.
-                if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
-                    self.handle.find_task(task)
-                {
-                    self.emit(ExecutorEvent::Watches { attempt, index, awaited }).await;
-                }
-            }
-            FromExecutor::TaskStarted { task, text } => {
-                if let Some(StartedTask { attempt, task, .. }) = self.handle.find_task(task) {
-                    let call = Observation::Call { task, text: truncate_text(&text) };
-                    self.emit(ExecutorEvent::Observed(attempt, call)).await;
-                }
-            }
-            FromExecutor::Reserve { task, is_needed: has_calling_threads } => {
-                if let Some(StartedTask { attempt, task, .. }) = self.handle.find_task(task) {
-                    self.emit(ExecutorEvent::ReservesProcess {
-                        attempt,
-                        index: task.index,
-                        has_calling_threads,
-                    })
-                    .await;
-                }
-            }
-            FromExecutor::FilterQuestion(question) => {
-                if question.callsite.len() > CALLSITE_BYTES_MAX {
-                    return Err(format!(
-                        "the executor described a callsite in more than {CALLSITE_BYTES_MAX} \
-                         bytes; this is a bug in allhands"
-                    ));
-                }
-                let question = FilterQuestion { executor: self.handle.executor, ..question };
-                self.emit(ExecutorEvent::FilterQuestion(self.handle.job.get(), question)).await;
-            }
-            FromExecutor::Listening => self.emit(ExecutorEvent::SubscribedToCancel).await,
+            FromExecutor::Watch { task, awaited } => self.receive_watch(task, awaited).await?,
             FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { awaited }).await,
+            FromExecutor::Listening => self.emit(ExecutorEvent::SubscribedToCancel).await,
+            FromExecutor::Cancel { batch, tasks } => {
+                self.emit(ExecutorEvent::Cancels { batch, tasks }).await;
+            }
             FromExecutor::CancelJob { requester, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
                 if let Some(StartedTask { attempt, .. }) = self.handle.find_task(requester) {
                     self.emit(ExecutorEvent::CancelsJob { attempt, group, reason }).await;
                 }
             }
-            FromExecutor::Cancel { batch, tasks } => {
-                self.emit(ExecutorEvent::Cancels { batch, tasks }).await;
+            FromExecutor::Notes(messages) => {
+                let notes = self.check_notes(messages);
+                send_notes(&self.events, self.handle.executor, notes).await;
             }
-            FromExecutor::Submit(submitted) => {
-                let SubmittedBatch {
-                    parent,
-                    batch,
-                    call_number,
-                    spec,
-                    context,
-                    tasks,
-                    segment,
-                    dependencies,
-                    arrays,
-                } = *submitted;
-                let StartedTask { attempt, task: parent, .. } =
-                    self.handle.find_task(parent).ok_or(
-                        "the executor process submitted a call on behalf of a task that it is not \
-                     running; this is a bug in allhands",
-                    )?;
-                let parsed =
-                    Segment::parse(segment.bytes.clone()).map(|segment| segment.task_count());
-                if tasks == 0 || parsed != Ok(tasks) {
-                    return Err(format!(
-                        "the executor process submitted {tasks} tasks without their arguments; \
-                         this is a bug in allhands"
-                    ));
-                }
-                let spec = Arc::new(spec);
-                let blobs = &self.config.blobs;
-                let arrays =
-                    arrays.into_iter().map(|blob| (blob, blobs.has_whole_blob(&blob.id))).collect();
-                let child = ChildCall {
-                    parent,
-                    attempt,
-                    batch,
-                    call_number,
-                    spec,
-                    context,
-                    tasks,
-                    segment,
-                    dependencies,
-                    arrays,
-                };
-                self.emit(ExecutorEvent::Called(child)).await;
+            FromExecutor::FilterQuestion(question) => {
+                let question = self.check_filter_question(question)?;
+                self.emit(ExecutorEvent::FilterQuestion(self.handle.job.get(), question)).await;
             }
         }
         Ok(())
+    }
+
+    async fn receive_outcomes(&self, loads: Vec<Outcomes>) -> Result<(), String> {
+        // The program may exit once it has the results, and would miss what the tasks have printed.
+        self.flush_output().await;
+
+        for Outcomes { load_sequence, parts, finished } in loads {
+            let RecordedLoad { batch, attempt, returned } =
+                self.record_outcomes(load_sequence, &parts, finished)?;
+            for part in parts {
+                self.emit(self.outcomes_event(batch, attempt, part)).await;
+            }
+
+            if !returned.is_empty() {
+                self.emit(ExecutorEvent::TakenBack { attempt, range: returned }).await;
+            }
+            if finished {
+                self.emit(ExecutorEvent::Finished { attempt }).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::receive_outcomes`], for a task that has blocked, and so has left its load.
+    async fn receive_late_outcome(
+        &self,
+        task: StartedTaskRef,
+        part: OutcomePart,
+    ) -> Result<(), String> {
+        self.flush_output().await;
+
+        let StartedTask { attempt, task: TaskId { batch, index }, .. } =
+            self.find_once_blocked(task)?;
+        let tasks = Segment::parse(part.segment.bytes.clone()).map(|segment| segment.task_count());
+        if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
+            return Err(format!(
+                "the executor process sent an invalid result for task {index}; this is a bug in \
+                 allhands"
+            ));
+        }
+
+        self.handle.once_blocked.borrow_mut().remove(&task);
+        self.emit(self.outcomes_event(batch, attempt, part)).await;
+        Ok(())
+    }
+
+    async fn receive_watch(
+        &self,
+        task: StartedTaskRef,
+        awaited: Vec<Awaited>,
+    ) -> Result<(), String> {
+        if awaited.len() > WATCHED_OUTCOMES_MAX {
+            return Err(format!(
+                "the executor asked for {} results in one message, over the limit of \
+                 {WATCHED_OUTCOMES_MAX}; this is a bug in allhands",
+                awaited.len()
+            ));
+        }
+
+        // The watch of a task that has ended is ignored.
+        if let Some(StartedTask { attempt, task, .. }) = self.handle.find_task(task) {
+            self.emit(ExecutorEvent::Watches { attempt, index: task.index, awaited }).await;
+        }
+        Ok(())
+    }
+
+    /// Turns a task's submission into a call for the leader.
+    fn check_submission(&self, submitted: SubmittedBatch) -> Result<ChildCall, String> {
+        // The worker names the parent, so that an executor cannot add calls to another job.
+        let Some(parent) = self.handle.find_task(submitted.parent) else {
+            return Err(
+                "the executor process submitted a call on behalf of a task that it is not \
+                        running; this is a bug in allhands"
+                    .into(),
+            );
+        };
+
+        // The log stores the arguments without decoding them.
+        let tasks = submitted.tasks;
+        let segment = submitted.segment;
+        let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.task_count());
+        if tasks == 0 || parsed != Ok(tasks) {
+            return Err(format!(
+                "the executor process submitted {tasks} tasks without their arguments; this is a \
+                 bug in allhands"
+            ));
+        }
+
+        let blobs = &self.config.blobs;
+        let arrays =
+            submitted.arrays.into_iter().map(|blob| (blob, blobs.has_whole_blob(&blob.id)));
+        Ok(ChildCall {
+            parent: parent.task,
+            attempt: parent.attempt,
+            batch: submitted.batch,
+            call_number: submitted.call_number,
+            spec: Arc::new(submitted.spec),
+            context: submitted.context,
+            tasks,
+            segment,
+            dependencies: submitted.dependencies,
+            arrays: arrays.collect(),
+        })
+    }
+
+    /// The notes among `messages` that are within the limits, and whose tasks still run.
+    fn check_notes(&self, messages: Vec<(StartedTaskRef, TaskMessage)>) -> Vec<Note> {
+        let fits = |message: &TaskMessage| match message {
+            TaskMessage::Line(line) => line.fits(),
+            TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => true,
+        };
+
+        let messages = messages.into_iter().filter(|(_, message)| fits(message));
+        let notes = messages.filter_map(|(task, said)| {
+            let StartedTask { attempt, task, .. } = self.handle.find_task(task)?;
+            Some(Note { task, attempt, said })
+        });
+        notes.take(NOTES_MAX).collect()
+    }
+
+    /// Checks a question's size, and notes in it which executor gets the answer.
+    fn check_filter_question(&self, question: FilterQuestion) -> Result<FilterQuestion, String> {
+        if question.callsite.len() > CALLSITE_BYTES_MAX {
+            return Err(format!(
+                "the executor described a callsite in more than {CALLSITE_BYTES_MAX} bytes; this \
+                 is a bug in allhands"
+            ));
+        }
+        Ok(FilterQuestion { executor: self.handle.executor, ..question })
     }
 
     /// Detaches a blocked task from its load, the range of tasks that it came with. The load's
@@ -250,14 +294,13 @@ impl Supervisor {
         })
     }
 
-    /// Checks outcomes against their load, and records them. Returns the batch, the attempt and, if
-    /// the load is finished, the tasks that the executor did not start.
+    /// Checks outcomes against their load, and records them.
     fn record_outcomes(
         &self,
         sequence: u32,
         parts: &[OutcomePart],
         finished: bool,
-    ) -> Result<(BatchId, AttemptId, TaskRange), String> {
+    ) -> Result<RecordedLoad, String> {
         let mut loads = self.handle.loads.borrow_mut();
         let at = loads.iter().position(|load| load.sequence == sequence).ok_or_else(|| {
             format!(
@@ -293,7 +336,7 @@ impl Supervisor {
                 TaskRange::new(whole.end, load.range.start + load.task_limit.get().max(limit));
             loads.remove(at);
         }
-        Ok((batch, attempt, returned))
+        Ok(RecordedLoad { batch, attempt, returned })
     }
 
     /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
