@@ -4,10 +4,18 @@ use anyhow::ensure;
 
 use super::boot::read_setup;
 use super::fleet::{Fleet, anywhere};
-use super::{Cloud, MachineType, Network};
+use super::{Cloud, Image, MachineType, Network};
 use crate::args::{CloudArgs, Provider, UpArgs};
 
 const DEFAULT_DISK_GIB: u32 = 50;
+
+/// How many workers a fleet has, and how they are paid for.
+struct WorkerCounts {
+    workers: u32,
+    spot: bool,
+    /// See [`Fleet::on_demand`].
+    on_demand: u32,
+}
 
 impl Fleet {
     /// Applies the flags of `command` to the fleet of last time, or to the defaults. `archs` are
@@ -22,52 +30,28 @@ impl Fleet {
     ) -> anyhow::Result<Self> {
         let flags = &command.cloud;
         let (worker_type, other_worker_types) = plan_worker_types(cloud, flags, before, archs)?;
-        let arch = &worker_type.arch;
         let coordinator_type = plan_coordinator_type(cloud, flags, before, &worker_type)?;
-        let coordinators = before.map(|one| one.coordinators).or(command.coordinators).unwrap_or(1);
-        ensure!(
-            command.coordinators.is_none_or(|asked| asked == coordinators),
-            "cannot change the number of coordinators, which is {coordinators}: run `allhands \
-             down` first"
-        );
+        let coordinators = plan_coordinator_count(command.coordinators, before)?;
         let network = plan_network(cloud, &flags.subnets, before)?;
+
         let setup = match &flags.setup {
             Some(path) => Some(read_setup(path)?),
-            None => before.and_then(|one| one.setup.clone()),
+            None => before.and_then(|before| before.setup.clone()),
         };
+        // The default image changes over time, so it is looked up only for a new cluster.
         let image = match (flags.image.as_deref(), before) {
             (None, Some(before)) => before.image.clone(),
-            (id, _) => cloud.find_image(id, arch)?,
+            (id, _) => cloud.find_image(id, &worker_type.arch)?,
         };
-        let gpu_image = match before {
-            _ if flags.image.is_some() => None,
-            Some(before) if flags.worker_types.is_empty() => before.gpu_image.clone(),
-            _ => {
-                // One image serves all types, but each must be checked.
-                let images = other_worker_types
-                    .iter()
-                    .chain([&worker_type])
-                    .map(|one| cloud.find_gpu_image(&image, one));
-                images.collect::<Result<Vec<_>, _>>()?.pop().flatten()
-            }
-        };
-        let workers = flags.workers.unwrap_or_else(|| before.map_or(1, |one| one.workers));
-        let spot = flags.spot || flags.provider.is_none() && before.is_some_and(|one| one.spot);
-        if let Some(count @ 1..) = flags.on_demand {
-            ensure!(
-                spot,
-                "without --spot, all workers are on demand: add --spot, or leave out --on-demand"
-            );
-            ensure!(
-                count <= workers,
-                "--on-demand {count} is part of --workers, which is {workers}: raise that"
-            );
-        }
-        let on_demand = flags.on_demand.or_else(|| Some(before?.on_demand)).filter(|_| spot);
+        let gpu_image =
+            plan_gpu_image(cloud, flags, before, &image, &worker_type, &other_worker_types)?;
+
+        let WorkerCounts { workers, spot, on_demand } = plan_worker_counts(flags, before)?;
         let disk_gib =
-            flags.disk_gib.unwrap_or_else(|| before.map_or(DEFAULT_DISK_GIB, |one| one.disk_gib));
+            flags.disk_gib.or_else(|| Some(before?.disk_gib)).unwrap_or(DEFAULT_DISK_GIB);
         let instance_profile =
             flags.instance_profile.clone().or_else(|| before?.instance_profile.clone());
+
         let fleet = Self {
             provider,
             account: cloud.account().clone(),
@@ -75,7 +59,7 @@ impl Fleet {
             coordinators,
             coordinator_type,
             workers,
-            on_demand: on_demand.unwrap_or(0).min(workers),
+            on_demand,
             worker_type,
             other_worker_types,
             worker_flags: given(&command.worker_flags)
@@ -89,6 +73,7 @@ impl Fleet {
                 .coordinator_disk_gib
                 .or_else(|| before?.coordinator_disk_gib),
             disk_speed: flags.disk_speed.or_else(|| before?.disk_speed),
+            // A flag that is left out keeps its value, so an empty one is the way to undo these.
             instance_profile: instance_profile.filter(|name| !name.is_empty()),
             setup: setup.filter(|text| !text.is_empty()),
             tags: given(&flags.tags).or_else(|| Some(before?.tags.clone())).unwrap_or_default(),
@@ -96,20 +81,13 @@ impl Fleet {
             ssh_from: given(&flags.ssh_from)
                 .or_else(|| Some(before?.ssh_from.clone()))
                 .unwrap_or_else(anywhere),
-            firewall: before.and_then(|one| one.firewall.clone()),
+            firewall: before.and_then(|before| before.firewall.clone()),
             has_new_ssh_from: !flags.ssh_from.is_empty()
-                || before.is_some_and(|one| one.has_new_ssh_from),
-            zone: before.and_then(|one| one.zone.clone()),
+                || before.is_some_and(|before| before.has_new_ssh_from),
+            zone: before.and_then(|before| before.zone.clone()),
         };
-        for machine_type in fleet.worker_types().into_iter().chain([&fleet.coordinator_type]) {
-            ensure!(
-                !fleet.subnets(machine_type).is_empty(),
-                "AWS offers {} only in {}, where the cluster has no subnet: give another type, \
-                 or a --subnet there",
-                machine_type.name,
-                machine_type.zones.as_deref().unwrap_or_default().join(", ")
-            );
-        }
+
+        check_subnets(&fleet)?;
         Ok(fleet)
     }
 }
@@ -180,6 +158,16 @@ fn plan_coordinator_type(
     Ok(chosen)
 }
 
+fn plan_coordinator_count(asked: Option<u32>, before: Option<&Fleet>) -> anyhow::Result<u32> {
+    let coordinators = before.map(|before| before.coordinators).or(asked).unwrap_or(1);
+    ensure!(
+        asked.is_none_or(|asked| asked == coordinators),
+        "cannot change the number of coordinators, which is {coordinators}: run `allhands down` \
+         first"
+    );
+    Ok(coordinators)
+}
+
 fn plan_network(
     cloud: &dyn Cloud,
     subnets: &[String],
@@ -191,4 +179,66 @@ fn plan_network(
         "cannot change the cluster's subnets: run `allhands down` first"
     );
     Ok(network.clone())
+}
+
+/// The image with drivers that takes the place of `image` on workers, if they need one.
+fn plan_gpu_image(
+    cloud: &dyn Cloud,
+    flags: &CloudArgs,
+    before: Option<&Fleet>,
+    image: &Image,
+    worker_type: &MachineType,
+    other_worker_types: &[MachineType],
+) -> anyhow::Result<Option<Image>> {
+    // An image that the user has chosen is not replaced.
+    if flags.image.is_some() {
+        return Ok(None);
+    }
+    if let Some(before) = before
+        && flags.worker_types.is_empty()
+    {
+        return Ok(before.gpu_image.clone());
+    }
+
+    // One image serves all types, but each must be checked.
+    for other in other_worker_types {
+        cloud.find_gpu_image(image, other)?;
+    }
+    cloud.find_gpu_image(image, worker_type)
+}
+
+fn plan_worker_counts(flags: &CloudArgs, before: Option<&Fleet>) -> anyhow::Result<WorkerCounts> {
+    let workers = flags.workers.or_else(|| Some(before?.workers)).unwrap_or(1);
+    // `--spot` has no opposite: `--cloud` without it undoes it.
+    let spot = flags.spot || flags.provider.is_none() && before.is_some_and(|before| before.spot);
+
+    if let Some(count @ 1..) = flags.on_demand {
+        ensure!(
+            spot,
+            "without --spot, all workers are on demand: add --spot, or leave out --on-demand"
+        );
+        ensure!(
+            count <= workers,
+            "--on-demand {count} is part of --workers, which is {workers}: raise that"
+        );
+    }
+
+    // The number of last time is cut to fit, or it would forbid fewer workers, or no spot machines.
+    let wanted = flags.on_demand.or_else(|| Some(before?.on_demand)).unwrap_or(0);
+    let on_demand = if spot { wanted.min(workers) } else { 0 };
+    Ok(WorkerCounts { workers, spot, on_demand })
+}
+
+/// Checks that each type of machine can be had in some subnet, before any machine is paid for.
+fn check_subnets(fleet: &Fleet) -> anyhow::Result<()> {
+    for machine_type in fleet.worker_types().into_iter().chain([&fleet.coordinator_type]) {
+        ensure!(
+            !fleet.subnets(machine_type).is_empty(),
+            "AWS offers {} only in {}, where the cluster has no subnet: give another type, or a \
+             --subnet there",
+            machine_type.name,
+            machine_type.zones.as_deref().unwrap_or_default().join(", ")
+        );
+    }
+    Ok(())
 }
