@@ -1,17 +1,25 @@
 """A user's folders, and the jobs with which a release changes them."""
 
+import contextlib
 import fcntl
 import hashlib
 import os
 import shutil
 import signal
 import subprocess
+import time
 from pathlib import Path
 
-from sandbox import HERE, PATIENCE_SECONDS, Broken, Sandbox
+from sandbox import PATIENCE_SECONDS, Broken, Sandbox, is_since, script_of
 
 # With these arguments, a release's Rust program makes one job with two tasks.
 TIDY = ("tidy", "first", "second")
+
+# With these options, `allhands run` saves a program's files as often as it can.
+SAVING = ("--save-every=1s", "--checkpoints-quiet=1s")
+
+# The source of the command that `resumed.sh` gets with `--tool`.
+GREET = '#include <stdio.h>\n#include <stdlib.h>\nint main(void) { puts(getenv("WORD")); }\n'
 
 
 def fill(folder: Path, count: int) -> None:
@@ -76,11 +84,56 @@ def interrupt_tidying(box: Sandbox, folder: Path, allhands: Path, program: Path)
 def leave_uncollected(box: Sandbox, folder: Path, allhands: Path, commit: str) -> str:
     """Runs `night.sh` to its end. Writes its output to `logs.txt`, and returns its job."""
     folder.mkdir()
-    shutil.copy(HERE / commit / "night.sh", folder)
+    shutil.copy(script_of(commit, "night.sh"), folder)
     for name in ("replaced", "removed", "untouched"):
         (folder / name).write_text(f"{name}\n")
     with box.cluster(allhands, "--coordinators=1", "--workers=2", hide=folder):
         options = ("--detach", "--name=night", "--keep=3650d", "--share=.")
+        if is_since("df3c05021", commit):
+            options += ("--checkpoints=new", *SAVING)
         job = box.run(allhands, "run", *options, "sh", "night.sh", cwd=folder).strip()
         (box.data / "logs.txt").write_text(box.run(allhands, "logs", "--follow", job))
     return job
+
+
+def leave_unfinished(
+    box: Sandbox, folder: Path, allhands: Path, *command: str | Path
+) -> tuple[str, str]:
+    """Stops the cluster while a `resumed` program runs. Returns its job, and its checkpoint."""
+    (folder / "input").write_text("mine")
+
+    # The tool is gone by the second start, so the job must have stored it.
+    tools = folder.with_name("tools")
+    tools.mkdir()
+    (tools / "greet.c").write_text(GREET)
+    box.run("cc", "-o", "greet", "greet.c", cwd=tools)
+    shell = ("env", f"PATH={tools}:{box.env['PATH']}", "WORD=hello")
+
+    with box.cluster(allhands, "--coordinators=1", "--workers=2", hide=folder.parent):
+        options = ("--detach", "--share=.", "--env=WORD", "--checkpoints=checkpoints", *SAVING)
+        job = box.run(*shell, allhands, "run", *options, *command, cwd=folder).strip()
+        checkpoint = wait_until_saved(box, allhands, job)
+
+    shutil.rmtree(tools)
+    return job, checkpoint
+
+
+def wait_until_saved(box: Sandbox, allhands: Path, job: str) -> str:
+    """Returns the job's checkpoint, once that is saved."""
+    seen = box.home / "seen"
+    checkpoint = seen / "checkpoints/at"
+    look = (allhands, "collect", "--now", f"--into={seen}", job)
+
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not (checkpoint.exists() and checkpoint.read_text()):
+        if time.monotonic() > deadline:
+            raise Broken(f"job {job} has no checkpoint after {PATIENCE_SECONDS} s")
+        time.sleep(1)
+        # This fails until the program has started.
+        with contextlib.suppress(Broken):
+            box.run(*look)
+
+    # A look saves the checkpoints only if they have been quiet since an earlier one.
+    time.sleep(2)
+    box.run(*look)
+    return checkpoint.read_text()

@@ -17,10 +17,22 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 # Ends a test that hangs. Debug builds on a busy machine stay far below it.
 PATIENCE_SECONDS = 300
+RELEASES = ("a10669b", "92746355", "7e56d1fc", "4293610e", "5c5fe87c", "ec77c8e8", "df3c05021")
 
 
 class Broken(Exception):
     """Something does not work as it did."""
+
+
+def is_since(first: str, commit: str) -> bool:
+    """A release's archives have each kind of data that those before it have."""
+    return RELEASES.index(commit) >= RELEASES.index(first)
+
+
+def script_of(commit: str, name: str) -> Path:
+    """The release's own script of this name, or else the newest of an earlier release."""
+    earlier = reversed(RELEASES[: RELEASES.index(commit) + 1])
+    return next(path for release in earlier if (path := HERE / release / name).exists())
 
 
 def build_release(commit: str) -> Path:
@@ -47,6 +59,7 @@ class Sandbox:
         self.data.mkdir()
         self.env = {k: v for k, v in os.environ.items() if not k.startswith("ALLHANDS_")}
         self.env["ALLHANDS_CACHE"] = str(self.data / "embedded")
+        self.env["XDG_CACHE_HOME"] = str(home / "cache")
         self.env["XDG_STATE_HOME"] = str(self.data / "state")
 
     def unpack(self, archive: Path) -> None:
@@ -167,6 +180,16 @@ def distant_cache(box: Sandbox, commit: str) -> Iterator[None]:
         finally:
             box.env["ALLHANDS_CACHE"] = usual
         box.run("cp", "--archive", "--no-target-directory", cache, kept)
+
+
+@contextlib.contextmanager
+def default_directories(box: Sandbox) -> Iterator[None]:
+    """Names no cache meanwhile, so that originals go to the user's directory for state."""
+    usual = box.env.pop("ALLHANDS_CACHE")
+    try:
+        yield
+    finally:
+        box.env["ALLHANDS_CACHE"] = usual
 
 
 @contextlib.contextmanager
