@@ -1,6 +1,5 @@
 """`joblib.Memory` on the cluster's cache. The caller computes a missing result."""
 
-import functools
 import inspect
 import logging
 import os
@@ -11,9 +10,8 @@ from datetime import timedelta
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, overload
 
 from allhands import _folders, _native
-from allhands._caching import _cache
+from allhands._caching import _cache, _fallback_keys
 from allhands._caching._entry import Entry
-from allhands._caching._pending import Pending, PendingPair
 from allhands._errors import ClusterError
 from allhands._submit import _coroutines, _session, _warnings
 from allhands._units import seconds, size_in_bytes
@@ -251,14 +249,6 @@ class NotMemorizedResult(MemorizedResult[T]):
         vars(self).update(state)
 
 
-class _PendingResult(Pending, MemorizedResult[Any]):
-    def get(self) -> Any:
-        return self.value.get()
-
-    def clear(self) -> None:
-        self.value.clear()
-
-
 class _Result(NamedTuple):
     value: Any
     metadata: dict[str, Any]
@@ -305,9 +295,6 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         cache_validation_callback: Validation | None = None,
     ) -> None:
         super().__init__(func)
-        if not isinstance(backend, str):
-            # Accept positional arguments in the order that release 0.1.0 used.
-            backend, ignore, cache_validation_callback = "local", backend, ignore
         _warn_ignored_options(backend, mmap_mode, verbose, compress=compress, timestamp=timestamp)
         self.ignore = ignore or []
         self.mmap_mode = mmap_mode
@@ -359,6 +346,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         -------
         (result, metadata)
             `metadata` is a dict with the "time" and the "duration" of the call, in seconds.
+            For an `async def` inside an event loop, a coroutine that returns the pair.
 
         Examples
         --------
@@ -367,8 +355,8 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         >>> result, sorted(metadata)
         (8, ['duration', 'time'])
         """
-        both: tuple[T, dict[str, Any]] = self._get_or_defer(
-            PendingPair, args, kwargs, take=lambda result: result[:2], refresh=True
+        both: tuple[T, dict[str, Any]] = self._get_or_coroutine(
+            args, kwargs, take=lambda result: result[:2], refresh=True
         )
         return both
 
@@ -383,7 +371,8 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         Returns
         -------
         MemorizedResult
-            A `NotMemorizedResult` if the result could not be cached.
+            A `NotMemorizedResult` if the result could not be cached. For an `async def` inside an
+            event loop, a coroutine that returns the reference.
 
         Examples
         --------
@@ -392,9 +381,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         >>> reference.get()
         8
         """
-        reference: MemorizedResult[T] = self._get_or_defer(
-            _PendingResult, args, kwargs, take=_Result.shelved
-        )
+        reference: MemorizedResult[T] = self._get_or_coroutine(args, kwargs, take=_Result.shelved)
         return reference
 
     def check_call_in_cache(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
@@ -450,10 +437,10 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
             return None
         return _CachedCall(self, self._namespace, args, kwargs)
 
-    def _get_or_defer(self, kind: type[Pending], args: Any, kwargs: Any, **how: Any) -> Any:
+    def _get_or_coroutine(self, args: Any, kwargs: Any, **how: Any) -> Any:
+        # Blocking a running event loop would deadlock a function that needs it.
         if inspect.iscoroutinefunction(self.func) and _coroutines.is_in_loop():
-            ways = (functools.partial(get, **how) for get in (self._get_async, self._get))
-            return kind(*ways, args, kwargs)
+            return self._get_async(args, kwargs, **how)
         return self._get(args, kwargs, **how)
 
     def _get(
@@ -464,8 +451,6 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         if (call := self._call(args, kwargs)) is None:
             return take(_Result(finish(self.func(*args, **kwargs)), {}))
         with closing(call.entry) as entry:
-            # Waiting for an equal call would deadlock if it runs on the event loop that we block.
-            entry.must_not_wait |= is_async and _coroutines.is_in_loop()
             while other := entry.claim():
                 other.result()
             if not refresh and (result := call.cached(entry.request("reserve"))):
@@ -520,15 +505,11 @@ class _CachedCall:
         caching = memorized._caching
         self._is_valid = memorized.cache_validation_callback
         self._key = caching.key(memorized.func, args, kwargs)
-        namespace, marker = location.place()
-        key = self._key.digest + marker
-        self.entry = Entry(caching.function(namespace), caching.name, key)
-        self._reference: MemorizedResult[Any] = MemorizedResult(caching, namespace, key)
-        self._legacy_entries = [
-            Entry(caching.function(str(location)), caching.name, other)
-            for other in (self._key.digest, self._key.legacy_digest)
-            if other is not None and (str(location), other) != (namespace, key)
-        ]
+        place = location.place()
+        key = self._key.digest + place.marker
+        self.entry = Entry(caching.function(place.namespace), caching.name, key)
+        self._reference: MemorizedResult[Any] = MemorizedResult(caching, place.namespace, key)
+        self._fallbacks = _fallback_keys.memory_entries(caching, self._key, place, str(location))
         self._arguments = (
             caching.key_arguments(memorized.func, args, kwargs) if self._is_valid else {}
         )
@@ -536,7 +517,8 @@ class _CachedCall:
             logging.getLogger("allhands").info("Querying %r", self._reference)
 
     def cached(self, request: _native.Execution) -> _Result | None:
-        found = self.entry.read(self.entry.response(request)) or self._migrate_legacy_result()
+        found = self.entry.read(self.entry.response(request))
+        found = found or _fallback_keys.migrate(self._fallbacks, self.entry)
         if found is None or (
             self._is_valid and not self._is_valid(self._with_input_args(found[0][1]))
         ):
@@ -551,15 +533,6 @@ class _CachedCall:
 
     def _with_input_args(self, metadata: dict[str, Any]) -> dict[str, Any]:
         return metadata | {"input_args": {name: repr(one) for name, one in self._arguments.items()}}
-
-    def _migrate_legacy_result(self) -> tuple[Any] | None:
-        """Find a result that allhands 0.1.0 cached under an old key, and move it to the new one."""
-        for old in self._legacy_entries:
-            if found := old.read(old.find()):
-                if self.entry.store(found[0], found[0][1]["duration"]) and not _session.in_task():
-                    old.forget()
-                return found
-        return None
 
 
 class Memory:

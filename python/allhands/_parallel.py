@@ -14,9 +14,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, Unpack
 
 from allhands import _joblib_config, _native, _policy
+from allhands._caching import _fallback_keys
 from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import ArrayDirectory
@@ -182,66 +183,68 @@ class Parallel:
         keep: float | timedelta | None = None,
         **policy: Unpack[_policy.SharedPolicy],
     ) -> None:
-        config = _joblib_config.configured()
+        # Only this call's own arguments can conflict with a policy, not those of `parallel_config`.
         requires_threads = backend == "threading" or require == "sharedmem"
+
+        config = _joblib_config.configured()
         n_jobs = config.get("n_jobs") if n_jobs is None else n_jobs
         verbose = config.get("verbose", 0) if verbose is _UNSET else verbose
         max_nbytes = config.get("max_nbytes", "1M") if max_nbytes is _UNSET else max_nbytes
         mmap_mode = config.get("mmap_mode", "r") if mmap_mode is _UNSET else mmap_mode
         prefer = prefer or config.get("prefer")
         require = require or config.get("require")
-        backend = backend or config.get("backend")
-        if require and _joblib_config.kind_of(backend) != "sequential":
-            backend = backend if getattr(backend, "supports_sharedmem", False) else "threading"
+
+        backend = _backend_for(require, backend or config.get("backend"))
         kind = _joblib_config.kind_of(backend)
         if kind not in ("allhands", "sequential", "threading") and (kind != "loky" or prefer):
             self._backend = backend
+
         _check_choice("return_as", return_as, "list", "generator", "generator_unordered")
         _check_choice("mmap_mode", mmap_mode, None, "r", "r+", "w+", "c")
         _check_choice("prefer", prefer, None, "processes", "threads")
         _check_choice("require", require, None, "sharedmem")
         _check_choice("on_error", on_error, "raise", "collect")
-        if fail_after is not None and fail_after < 1:
-            raise ValueError(f"fail_after must be at least 1, not {fail_after}")
-        if batch_size != "auto" and not (hasattr(batch_size, "__index__") and batch_size > 0):
-            raise ValueError(
-                f"batch_size must be 'auto' or a positive integer, got: {batch_size!r}"
-            )
-        if isinstance(timeout, timedelta):
-            timeout = timeout.total_seconds()
+        _check_counts(fail_after, batch_size)
+
+        # Cache keys hash these attributes, so a new or renamed one would lose stored results.
         self.n_jobs = 1 if kind == "sequential" else -1 if n_jobs is None else int(n_jobs)
         self.return_as = return_as
         self.verbose = verbose
-        self.timeout = timeout
+        self.timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         self.pre_dispatch = pre_dispatch
         self.batch_size = batch_size
         self._temp_folder = temp_folder or config.get("temp_folder")
+
         self._prefers_threads = prefer == "threads"
         self._shares_memory = kind == "threading"
         _warnings.warn_ignored(
             "these calls need threads", prefer=requires_threads and prefer == "processes"
         )
-        if name is not None and not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-            raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
-        if keep is not None and name is None:
-            raise ValueError("cannot keep the results of a run without a name: pass name= too")
+
+        _check_name(name, keep)
         self._name = name
         self._keep = None if keep is None else seconds("keep", keep)
         #: The number of failed calls at which the first exception is raised. None means never.
         self._fail_after = fail_after or (None if on_error == "collect" else 1)
+
+        # This rejects a misspelt option. Those of a backend may be meant for others, and pass.
         _policy.read("Parallel", policy, _policy.SharedPolicy)
         _warnings.warn_ignored(
             "workers end idle processes", idle_worker_timeout=idle_worker_timeout
         )
         given = _joblib_config.options_of(backend, {**policy})
         self._policy = _policy.read_known("Parallel", given)
-        if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
-            self._policy["timeout"] = timeout
+
+        # A timeout of the wait would end the whole run, where the user wants it to go on.
+        if self.timeout is not None and ("retries" in self._policy or self._fail_after != 1):
+            self._policy["timeout"] = self.timeout
+
         if requires_threads and self._needs_tasks():
             raise ValueError(
                 "cannot use name, on_error, fail_after or policy options such as retries with "
                 'backend="threading" or require="sharedmem"'
             )
+
         if initializer is None and "initializer" in given:
             initializer = given["initializer"]
             initargs = given.get("initargs", ())
@@ -462,9 +465,9 @@ class Parallel:
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
         initializer = self._settings["initializer"], self._settings["initargs"]
         shared = env, own_variables(), files, initializer
-        if not (outputs := _session.outputs()):
-            return CallHasher(shared)
-        return CallHasher((*shared, outputs), shared if _session.has_legacy_keys() else None)
+        outputs = _session.outputs()
+        current = (*shared, outputs) if outputs else shared
+        return CallHasher(current, _fallback_keys.run_settings(shared, outputs))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Run the calls and yield their results, several at a time, as lists.
@@ -555,88 +558,58 @@ class Parallel:
     ) -> Generator[list[IndexedOutcome], float | None, None]:
         is_sequence = type(iterable) in (list, tuple)
         total = operator.length_hint(iterable)
-        may_chunk = not _policy.has_per_call_options(self._policy) and self._fail_after == 1
-        calls, calls_per_task = chunked(
-            iter(iterable), (self._batch_size() or 1) if may_chunk else 1
-        )
-        calls = calls if calls_per_task == 1 else map(self._count_chunk, calls)
-        size = self._batch_size() if calls_per_task == 1 else 1
-        caller = self._caller(is_single=False, size=size)
+        tasks = self._tasks(iterable)
+
+        caller = self._caller(is_single=False, size=tasks.batch_size)
         files = self._run_files()
         digests = self._digests(caller, files.digest if files else None)
         name = self._name if digests or not self._is_resumable() else None
+
         # A resumable run is sent ahead like a list, since only sent calls outlive the program.
-        ahead = self._in_flight_limit(is_sequence or bool(digests), size)
+        ahead = self._in_flight_limit(is_sequence or bool(digests), tasks.batch_size)
         run = _native.Run(caller.run_options(), name, self._keep, files, ahead)
+
         is_complete = False
         try:
             if is_sequence:
                 run.expect_own_writes(is_sequence)
             if total:
-                run.expect(-(-total // calls_per_task))
+                run.expect(-(-total // tasks.calls_per_task))
+
             encoder = CallEncoder(
                 caller,
                 run,
-                size,
+                tasks.batch_size,
                 is_sequence=is_sequence,
-                is_self_contained=calls_per_task > 1,
+                is_self_contained=tasks.calls_per_task > 1,
                 digests=digests,
             )
-            outcomes = _OutcomeReader(run, calls_per_task)
-            # A list keeps all results anyway, and `pre_dispatch` counts only unfinished calls.
-            limits_held_results = self.return_as == "generator" and self._pre_dispatch() is None
+            stream = _Stream(self, run, encoder, tasks, progress)
+            yield from stream.outcomes()
 
-            def feed() -> bool:
-                if limits_held_results:
-                    run.set_held_results(progress.held_results // calls_per_task)
-                if not (has_more := encoder.feed(calls)):
-                    run.complete(False)
-                if calls_per_task == 1:
-                    self.n_dispatched_tasks = run.counts()[0]
-                if not has_more:
-                    progress.set_total(self.n_dispatched_tasks)
-                return has_more
-
-            has_more = feed()
-            # A generator may not be read for a while, so send as many calls as allowed now.
-            while has_more and self.return_as != "list" and run.room():
-                has_more = feed()
-            timeout = yield []
-            deadline = math.inf
-            while has_more or outcomes.has_pending():
-                if arrived := outcomes.read():
-                    # Send more calls before yielding, so that workers stay busy in the meantime.
-                    if has_more and all(type(piece) is list for _, piece in arrived):
-                        has_more = feed()
-                    timeout = yield arrived
-                    deadline = math.inf
-                    del arrived
-                elif has_more and (refusal := run.refusal()):
-                    unsent = enumerate(calls, run.counts()[0])
-                    for index, _ in unsent:
-                        yield [(index * calls_per_task, refusal)]
-                    break
-                else:
-                    has_more = has_more and feed()
-                    now = time.monotonic()
-                    if has_more and run.room() and now < deadline:
-                        continue
-                    if timeout is not None:
-                        deadline = min(deadline, now + timeout)
-                    left = deadline - now
-                    pause = min(left, run.until_growth_check())
-                    if not outcomes.wait(pause) and pause == left:
-                        raise self._timeout_error()
             is_complete = True
             yield []
         finally:
             # The caller gets none of an incomplete list's results, so keep the run resumable.
             if self.return_as == "list" and not is_complete:
                 run.fail()
+
             run.cancel()
             if files:
                 files.end(is_complete)
             caller.release()
+
+    def _tasks(self, iterable: Iterable[Call]) -> "_Tasks":
+        # The calls of one task fail and are retried together, which these options do not allow.
+        may_chunk = not _policy.has_per_call_options(self._policy) and self._fail_after == 1
+        wanted = (self._batch_size() or 1) if may_chunk else 1
+
+        calls, calls_per_task = chunked(iter(iterable), wanted)
+        if calls_per_task == 1:
+            return _Tasks(calls, calls_per_task, self._batch_size())
+
+        # A chunk is a whole batch already.
+        return _Tasks(map(self._count_chunk, calls), calls_per_task, batch_size=1)
 
     def _caller(self, *, is_single: bool, size: int | None = None) -> Caller:
         jobs = _session.effective_n_jobs(self.n_jobs)
@@ -691,6 +664,103 @@ class Parallel:
 
 
 _DEFAULT_PRINT_PROGRESS = Parallel.print_progress
+
+
+class _Tasks(NamedTuple):
+    """The calls of a `Parallel`, as the cluster gets them."""
+
+    #: One call for each task. It may stand for a chunk of the user's calls.
+    calls: Iterator[Call]
+    calls_per_task: int
+    #: How many tasks a process gets at a time. None adapts to their duration.
+    batch_size: int | None
+
+
+class _Stream:
+    """Sends the tasks of a running `Parallel` as there is room, and yields their outcomes."""
+
+    def __init__(
+        self,
+        parallel: Parallel,
+        run: _native.Run,
+        encoder: CallEncoder,
+        tasks: _Tasks,
+        progress: "_Progress",
+    ) -> None:
+        self._parallel = parallel
+        self._run = run
+        self._encoder = encoder
+        self._tasks = tasks
+        self._progress = progress
+        self._reader = _OutcomeReader(run, tasks.calls_per_task)
+        self._has_more = True
+
+        # A list keeps all results anyway, and `pre_dispatch` counts only unfinished calls.
+        self._limits_held_results = (
+            parallel.return_as == "generator" and parallel._pre_dispatch() is None
+        )
+
+    def outcomes(self) -> Generator[list[IndexedOutcome], float | None, None]:
+        """Yield an empty list once the run has begun, and then the outcomes as they arrive."""
+        self._feed()
+        # A generator may not be read for a while, so send as many calls as allowed now.
+        while self._has_more and self._parallel.return_as != "list" and self._run.room():
+            self._feed()
+        timeout = yield []
+
+        deadline = math.inf
+        while self._has_more or self._reader.has_pending():
+            if arrived := self._reader.read():
+                # Send more calls before yielding, so that workers stay busy in the meantime.
+                if all(type(piece) is list for _, piece in arrived):
+                    self._feed()
+                timeout = yield arrived
+                deadline = math.inf
+
+                # Otherwise the results would stay in memory during the next wait.
+                del arrived
+                continue
+
+            # The cluster takes no further call, so those that are left would never get an outcome.
+            if self._has_more and (refusal := self._run.refusal()):
+                for index, _ in enumerate(self._tasks.calls, self._run.counts()[0]):
+                    yield [(index * self._tasks.calls_per_task, refusal)]
+                return
+
+            self._feed()
+            now = time.monotonic()
+            if self._has_more and self._run.room() and now < deadline:
+                continue
+
+            # The time counts from the first wait, so a slow source of calls does not use it up.
+            if timeout is not None:
+                deadline = min(deadline, now + timeout)
+            self._wait(deadline - now)
+
+    def _feed(self) -> None:
+        """Send some more calls, if any are left."""
+        if not self._has_more:
+            return
+
+        calls_per_task = self._tasks.calls_per_task
+        if self._limits_held_results:
+            self._run.set_held_results(self._progress.held_results // calls_per_task)
+
+        self._has_more = self._encoder.feed(self._tasks.calls)
+        if not self._has_more:
+            self._run.complete(False)
+
+        # The calls of chunks are counted as they are read.
+        if calls_per_task == 1:
+            self._parallel.n_dispatched_tasks = self._run.counts()[0]
+        if not self._has_more:
+            self._progress.set_total(self._parallel.n_dispatched_tasks)
+
+    def _wait(self, seconds_left: float) -> None:
+        # Workers that join meanwhile need calls, even if no outcome arrives.
+        pause = min(seconds_left, self._run.until_growth_check())
+        if not self._reader.wait(pause) and pause == seconds_left:
+            raise self._parallel._timeout_error()
 
 
 class _OutcomeReader:
@@ -777,6 +847,27 @@ class _Progress:
         if self._bar is not None and self._bar.total != calls:
             self._bar.total = calls
             self._bar.refresh()
+
+
+def _backend_for(require: str | None, backend: Any) -> Any:
+    """Return `backend`, or threads if it lacks the shared memory that `require` asks for."""
+    if not require or _joblib_config.kind_of(backend) == "sequential":
+        return backend
+    return backend if getattr(backend, "supports_sharedmem", False) else "threading"
+
+
+def _check_counts(fail_after: int | None, batch_size: int | Literal["auto"]) -> None:
+    if fail_after is not None and fail_after < 1:
+        raise ValueError(f"fail_after must be at least 1, not {fail_after}")
+    if batch_size != "auto" and not (hasattr(batch_size, "__index__") and batch_size > 0):
+        raise ValueError(f"batch_size must be 'auto' or a positive integer, got: {batch_size!r}")
+
+
+def _check_name(name: str | None, keep: object) -> None:
+    if name is not None and not 0 < len(name.encode()) <= NAME_BYTES_MAX:
+        raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
+    if keep is not None and name is None:
+        raise ValueError("cannot keep the results of a run without a name: pass name= too")
 
 
 def _check_choice(name: str, value: object, *allowed: object) -> None:

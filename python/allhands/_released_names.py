@@ -14,7 +14,7 @@ STORED_MODULES = {
     "_serialize": ("_arrays", "_pickling", "_tensors"),
     "_worker": ("_exceptions", "_output"),
     "_submit": ("_chunking", "_session"),
-    "_caching": ("_cache", "_pending"),
+    "_caching": ("_cache",),
 }
 
 

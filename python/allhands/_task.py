@@ -11,8 +11,8 @@ from types import BuiltinFunctionType, FunctionType
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, overload
 
 from allhands import _native, _policy
+from allhands._caching import _fallback_keys
 from allhands._caching._cache import Caching
-from allhands._caching._entry import Entry
 from allhands._errors import ClusterError
 from allhands._execution import Execution
 from allhands._serialize import _script
@@ -226,7 +226,7 @@ class Task(Wrapper, Generic[P, T]):
         return execution
 
     def _run_here(self, /, *args: Any, **kwargs: Any) -> Any:
-        return _coroutines.result(self.func(*self._with_self(args, kwargs), **kwargs))
+        return _coroutines.result(self.func(*self._bound, *args, **kwargs))
 
     def _as_scheduled(self) -> Callable[..., Any]:
         if not self._options.keys() - {"name"}:
@@ -242,17 +242,6 @@ class Task(Wrapper, Generic[P, T]):
                 "own: declare them only in its @task"
             )
         return self._send(args, kwargs, defaults=defaults).result()
-
-    def _with_self(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
-        """Prepend a method's `self` to `args`, unless the caller has passed it explicitly.
-
-        Programs for allhands 0.1.0 had to write `obj.method(obj, 1)`, and must keep working.
-        """
-        bound = (*self._bound, *args)
-        if not self._bound or not _accepts_arguments(self.func, args, kwargs):
-            return bound
-        is_passed = bool(args) and args[0] is self._bound[0]
-        return args if is_passed or not _accepts_arguments(self.func, bound, kwargs) else bound
 
     def _is_being_imported(self) -> bool:
         """Whether this process is importing the task's module in order to unpickle a call."""
@@ -281,7 +270,7 @@ class Task(Wrapper, Generic[P, T]):
     ) -> SubmittedCall:
         if newer := self._autoreloaded():
             return newer._send(args, kwargs, job, defaults)
-        args = self._with_self(args, kwargs)
+        args = (*self._bound, *args)
         policy = (defaults or {}) | self._policy
         if start := self._options.get("start_at"):
             policy = policy | {"delay": max(start.timestamp() - time.time(), policy["delay"])}
@@ -317,44 +306,25 @@ class Task(Wrapper, Generic[P, T]):
         # A call that takes an `Execution` cannot be cached, because that value is not known yet.
         if self._caching is None or executions:
             return caller.send(native_function(self._name, None), call, awaited, job=job)
-        key = self._caching.key(self.func, args, kwargs)
+
         # Output paths are part of the key: a result cached without them could not restore the
         # files.
-        outputs = _session.outputs()
+        key = self._caching.key(self.func, args, kwargs)
+        keys = _fallback_keys.task_keys(self._caching, self._namespace, key, _session.outputs())
+        if keys.fallbacks:
+            recalling = Applied(_recall_or_invoke, task, keys.fallbacks)
+            call = caller.pack(self._name, (recalling, args, kwargs))
+
         function = self._caching.function(self._namespace)
-        legacy_keys = [key.legacy_digest] if key.legacy_digest else []
-        if outputs and not _session.has_legacy_keys():
-            legacy_keys = []
-        elif outputs and not self._caching.expires:
-            legacy_keys.insert(0, key.digest)
-        elif outputs and Entry(function, self._caching.name, key.digest).find():
-            # Recalling would store the result again, and let it outlive its maximum age.
-            outputs = ""
-        if legacy_keys:
-            call = caller.pack(
-                self._name, (Applied(_recall_or_invoke, task, legacy_keys), args, kwargs)
-            )
-        return caller.send(function, call, key=key.digest + outputs, job=job)
+        return caller.send(function, call, key=keys.key, job=job)
 
 
-def _accepts_arguments(
-    function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> bool:
-    try:
-        parameters(function).bind(*args, **kwargs)
-    except TypeError:
-        return False
-    return True
-
-
+# The stored calls of detached jobs name this function, so it stays in this module.
 def _recall_or_invoke(task: Task[..., Any], keys: list[str], /, *args: Any, **kwargs: Any) -> Any:
     """Return the result that an earlier release cached under one of `keys`, or run the task."""
     assert task._caching is not None
-    for key in keys:
-        entry = Entry(task._caching.function(task._namespace), task._caching.name, key)
-        if found := entry.read(entry.find()):
-            return found[0]
-    return task.func(*args, **kwargs)
+    found = _fallback_keys.recall(task._caching, task._namespace, keys)
+    return found[0] if found else task.func(*args, **kwargs)
 
 
 def _caching(

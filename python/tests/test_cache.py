@@ -307,22 +307,21 @@ def test_caching_works_if_the_directory_cannot_be_created():
     assert draw() == draw() == allhands.task(draw)()
 
 
-def test_result_of_a_cached_coroutine_can_be_shelved_without_await(memory):
+def test_result_of_a_cached_coroutine_can_be_shelved_and_computed_again(memory):
     @memory.cache
     async def draw(items):
         return len(items), uuid4()
 
     async def main():
-        items = []
-        shelved = draw.call_and_shelve(items)
-        items.append(1)
+        shelved = await draw.call_and_shelve([])
         assert isinstance(shelved, allhands.MemorizedResult)
         assert pickle.loads(pickle.dumps(shelved)).get() == shelved.get() == await draw([])
-        value, metadata = draw.call([])
+        value, metadata = await draw.call([])
         assert (value, "duration" in metadata) == (await draw([]), True)
-        draw.call([])
-        assert value != await draw([]) != draw.call([])[0]
+        assert value != (await draw.call([]))[0] == await draw([])
 
+    # Outside an event loop, there is nothing to await.
+    assert draw.call([1])[0] == draw.call_and_shelve([1]).get()
     asyncio.run(main())
 
 
@@ -336,16 +335,9 @@ def test_forced_rerun_of_a_cached_coroutine_uses_the_awaiting_event_loop(memory)
         first = asyncio.create_task(passed.call(1, gate))
         others = asyncio.gather(passed.call_and_shelve(2, gate), passed.call(3, gate))
         await asyncio.sleep(0)
-        # `first` has the same cache key, but cannot finish while this call blocks the event loop.
-        # So this call must not wait for it.
-        assert passed.call(1, Ready())[0] == 1
         gate.set_result(10)
         shelved, (value, _) = await others
         assert ((await first)[0], shelved.get(), value) == (11, 12, 13)
         assert type(await passed.call(4, gate)) is tuple
-
-    class Ready:
-        def __await__(self):
-            return asyncio.sleep(0, 0).__await__()
 
     asyncio.run(main())

@@ -116,7 +116,9 @@ class _HashScope:
         self.notes: list[object] = []
 
     def digest(self, value: object) -> str:
-        return str(_hasher("numpy" in sys.modules)(self).hash(value))
+        # NumPy's hasher imports NumPy, which a program without arrays should not wait for.
+        hasher = _NotingNumpyHasher if "numpy" in sys.modules else _NotingHasher
+        return str(hasher(self).hash(value))
 
     def with_notes(self, digest: str) -> str:
         if not self.notes:
@@ -311,115 +313,152 @@ _NONE_DIGEST: str = Hasher("sha256").hash(None)
 _SCALAR_TYPES = (str, bytes, int, float, bool, type(None))
 
 
-@functools.cache
-def _hasher(has_numpy: bool) -> Any:
-    base: Any = NumpyHasher if has_numpy else Hasher
+class _NotingHasher(Hasher):  # type: ignore[misc]
+    """joblib's hasher, which hashes code by content, and notes in `scope` what it overlooks."""
 
-    class NotingHasher(base):  # type: ignore[misc]
-        def __init__(self, scope: _HashScope) -> None:
-            super().__init__("sha256")
-            self.coerce_mmap = True
-            self._scope = scope
-            #: The argument and state tuples that `__reduce__` returned, which are not user data.
-            self._reduce_tuples: tuple[object, ...] = ()
+    def __init__(self, scope: _HashScope) -> None:
+        super().__init__("sha256")
+        self._scope = scope
 
-        def reducer_override(self, part: Any) -> Any:
-            scope = self._scope
-            if isinstance(part, Wrapper):
-                return list, ([part.func],)
-            if isinstance(part, FunctionType):
-                return list, (scope.function(part),)
-            if isinstance(part, type) and not scope.is_hashed_by_name(part):
-                if part.__module__ == "builtins" and "__dict__" not in vars(part):
-                    return list, (["builtins", part.__qualname__],)
-                return list, (scope.cls(part),)
-            if isinstance(part, ModuleType):
-                return list, (scope.module(part),)
-            if isinstance(part, memoryview):
-                return list, ([part.format, part.shape, bytes(part)],)
-            if type(part) is frozenset and not all(type(one) in (int, float) for one in part):
-                # A frozenset's iteration order differs between processes. joblib sorts a plain set.
-                return list, (["frozenset", set(part)],)
-            if type(part) is _script.LRU_CACHE_TYPE and not scope.is_hashed_by_name(part):
-                return list, (["memoized", part.__wrapped__],)
-            if contents := _tensors.contents_of(part):
-                return list, (contents,)
-            return NotImplemented
+    def reducer_override(self, part: Any) -> Any:
+        stand_in = self._stand_in(part)
+        return NotImplemented if stand_in is None else (list, (stand_in,))
 
-        def save(self, value: Any) -> None:
-            if type(value) not in _SCALAR_TYPES:
-                value = self._note(value)
-            super().save(value)
+    def _stand_in(self, part: Any) -> list[object] | None:
+        """Return what is hashed in place of `part`, or None if its pickle will do."""
+        scope = self._scope
 
-        def save_reduce(
-            self, func: Any, args: Any, state: Any = None, *rest: Any, **more: Any
-        ) -> None:
-            outer, self._reduce_tuples = self._reduce_tuples, (args, state)
-            super().save_reduce(func, args, state, *rest, **more)
-            self._reduce_tuples = outer
+        # Code is pickled by its name, so an edit would go unnoticed.
+        if isinstance(part, Wrapper):
+            return [part.func]
+        if isinstance(part, FunctionType):
+            return scope.function(part)
+        if isinstance(part, type) and not scope.is_hashed_by_name(part):
+            if part.__module__ == "builtins" and "__dict__" not in vars(part):
+                return ["builtins", part.__qualname__]
+            return scope.cls(part)
+        if type(part) is _script.LRU_CACHE_TYPE and not scope.is_hashed_by_name(part):
+            return ["memoized", part.__wrapped__]
 
-        def _add_unhashed(self, value: object) -> None:
-            self._scope.add_unhashed((self.stream.tell(), self._scope.full_digest(value)))
+        # These cannot be pickled at all.
+        if isinstance(part, ModuleType):
+            return scope.module(part)
+        if isinstance(part, memoryview):
+            return [part.format, part.shape, bytes(part)]
 
-        def _note(self, value: Any) -> Any:
-            if isinstance(value, self._scope.ordered) and _try_sorted(value) != list(value):
-                self._add_unhashed(list(value))
-            elif type(value) is set and _try_sorted(value) is None:
-                return self._unordered(value, value) or value
-            elif isinstance(value, MethodType):
-                # joblib hashes a method by name, so it would confuse `super().run` with `self.run`.
-                named = getattr(value.__self__, getattr(value, "__name__", ""), None)
-                if getattr(named, "__func__", None) is not value.__func__:
-                    self._add_unhashed(value.__func__)
-            elif has_numpy:
-                return self._note_numpy(value)
+        # A frozenset's iteration order differs between processes. joblib sorts a plain set.
+        if type(part) is frozenset and not all(type(one) in (int, float) for one in part):
+            return ["frozenset", set(part)]
+
+        return _tensors.contents_of(part) or None
+
+    def save(self, value: Any) -> None:
+        if type(value) not in _SCALAR_TYPES:
+            value = self._note(value)
+        super().save(value)
+
+    def _note(self, value: Any) -> Any:
+        """Note what joblib would overlook in `value`. Return what joblib is to hash."""
+        # joblib sorts the items of a dict, also where their order matters.
+        if isinstance(value, self._scope.ordered) and _try_sorted(value) != list(value):
+            self._add_unhashed(list(value))
             return value
 
-        def _note_numpy(self, value: Any) -> Any:
-            np = self.np
-            if type(value) in (list, tuple) and not any(
-                one is value for one in self._reduce_tuples
-            ):
-                # joblib's hash of a sequence ignores the positions of the dtypes in it.
-                places = [at for at, one in enumerate(value) if isinstance(one, np.dtype)]
-                if places and len(places) < len(value) and not _is_array_header(value):
-                    self._add_unhashed(places)
-            elif isinstance(value, np.ndarray) and type(value) not in (np.ndarray, np.memmap):
-                state: Any = object.__getstate__(value)
-                if hasattr(value, "_hardmask"):
-                    state = np.ma.getmaskarray(value), value.fill_value, value.hardmask
-                if state and type(value) is not np.matrix:
-                    self._add_unhashed((type(value), state))
-                    return np.asarray(value)
+        if type(value) is set and _try_sorted(value) is None:
+            return self._unordered(value, value) or value
+
+        # joblib hashes a method by name, so it would confuse `super().run` with `self.run`.
+        if isinstance(value, MethodType):
+            named = getattr(value.__self__, getattr(value, "__name__", ""), None)
+            if getattr(named, "__func__", None) is not value.__func__:
+                self._add_unhashed(value.__func__)
+
+        return value
+
+    def _add_unhashed(self, value: object) -> None:
+        # Without its position, the note would fit any other place in the arguments too.
+        self._scope.add_unhashed((self.stream.tell(), self._scope.full_digest(value)))
+
+    def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
+        """Add the items of a dict or set to the cache key, regardless of their order.
+
+        `keys` are the dict's keys or the set's members, which cannot be sorted: functions, for
+        example. If joblib cannot pickle them, this returns the items' digests, for the caller
+        to pass to joblib in place of the items. Otherwise it returns None.
+        """
+        if all(type(one) in _SCALAR_TYPES for one in keys):
+            return None
+
+        digests = sorted(map(self._scope.full_digest, items))
+        self._scope.notes.append(digests)
+
+        with suppress(pickle.PicklingError):
+            joblib.hash(list(keys))
+            return None
+        return digests
+
+    def _batch_setitems(self, items: Iterable[Any], *rest: Any) -> None:
+        listed = list(items)
+
+        if _try_sorted(key for key, _ in listed) is None:
+            if digests := self._unordered([key for key, _ in listed], listed):
+                listed = list(enumerate(digests))
+
+            # joblib iterates twice over unsortable items. If they came from an iterator, the
+            # second pass was empty, so the key of release 0.1.0 did not cover them.
+            self._scope.key.is_legacy_key_valid &= iter(items) is not items
+
+        super()._batch_setitems(listed, *rest)
+
+
+class _NotingNumpyHasher(_NotingHasher, NumpyHasher):  # type: ignore[misc]
+    """Also notes what joblib overlooks of arrays and dtypes."""
+
+    def __init__(self, scope: _HashScope) -> None:
+        super().__init__(scope)
+        # A task gets a large array as a memory map, and would otherwise miss the program's result.
+        self.coerce_mmap = True
+        #: The argument and state tuples that `__reduce__` returned, which are not user data.
+        self._reduce_tuples: tuple[object, ...] = ()
+
+    def save_reduce(self, func: Any, args: Any, state: Any = None, *rest: Any, **more: Any) -> None:
+        outer, self._reduce_tuples = self._reduce_tuples, (args, state)
+        super().save_reduce(func, args, state, *rest, **more)
+        self._reduce_tuples = outer
+
+    def _note(self, value: Any) -> Any:
+        np = self.np
+
+        if type(value) in (list, tuple):
+            self._note_dtypes(value)
             return value
 
-        def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
-            """Add the items of a dict or set to the cache key, regardless of their order.
+        if isinstance(value, np.ndarray) and type(value) not in (np.ndarray, np.memmap):
+            return self._note_array_state(value)
 
-            `keys` are the dict's keys or the set's members, which cannot be sorted: functions, for
-            example. If joblib cannot pickle them, this returns the items' digests, for the caller
-            to pass to joblib in place of the items. Otherwise it returns None.
-            """
-            if all(type(one) in _SCALAR_TYPES for one in keys):
-                return None
-            digests = sorted(map(self._scope.full_digest, items))
-            self._scope.notes.append(digests)
-            with suppress(pickle.PicklingError):
-                joblib.hash(list(keys))
-                return None
-            return digests
+        return super()._note(value)
 
-        def _batch_setitems(self, items: Iterable[Any], *rest: Any) -> None:
-            listed = list(items)
-            if _try_sorted(key for key, _ in listed) is None:
-                if digests := self._unordered([key for key, _ in listed], listed):
-                    listed = list(enumerate(digests))
-                # joblib iterates twice over unsortable items. If they came from an iterator, the
-                # second pass was empty, so the key of release 0.1.0 did not cover them.
-                self._scope.key.is_legacy_key_valid &= iter(items) is not items
-            super()._batch_setitems(listed, *rest)
+    def _note_dtypes(self, sequence: Any) -> None:
+        """joblib's hash of a sequence ignores the positions of the dtypes in it."""
+        if any(one is sequence for one in self._reduce_tuples):
+            return
 
-    return NotingHasher
+        places = [at for at, one in enumerate(sequence) if isinstance(one, self.np.dtype)]
+        if places and len(places) < len(sequence) and not _is_array_header(sequence):
+            self._add_unhashed(places)
+
+    def _note_array_state(self, array: Any) -> Any:
+        """joblib hashes only the elements of a subclass, and would miss a mask or a unit."""
+        np = self.np
+
+        state: Any = object.__getstate__(array)
+        if hasattr(array, "_hardmask"):
+            state = np.ma.getmaskarray(array), array.fill_value, array.hardmask
+        if not state or type(array) is np.matrix:
+            return array
+
+        self._add_unhashed((type(array), state))
+        return np.asarray(array)
 
 
 def _is_array_header(value: Any) -> bool:
