@@ -22,8 +22,8 @@ use allhands_calls::error::Error as ClusterError;
 use allhands_calls::promise::OutcomeSource;
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
+use allhands_common::net::host_port::ADDRESSES_FILE;
 use allhands_common::net::host_port::{self, HostPort};
-pub use allhands_common::net::host_port::{ADDRESSES_FILE, CLIENT_IDENTITY as IDENTITY_FOLDER};
 use allhands_common::wire::note::Note;
 use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_protocol::JobKind;
@@ -76,10 +76,10 @@ impl Cluster {
     /// program.
     ///
     /// ```no_run
-    /// use allhands::{Cluster, Parallel};
+    /// use allhands::{Cluster, Parallel, delayed};
     ///
     /// let cluster = Cluster::embedded().slots(2).start()?;
-    /// let squares = Parallel::new().on(&cluster).map(0..100u64, |n| n * n)?;
+    /// let squares = Parallel::new().on(&cluster).run((0..100).map(delayed(|n: u64| n * n)))?;
     /// # Ok::<(), allhands::Error>(())
     /// ```
     pub fn embedded() -> EmbeddedBuilder {

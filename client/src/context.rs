@@ -1,6 +1,5 @@
 //! The context of a running task.
 
-use std::cell::Cell;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -34,28 +33,13 @@ use allhands_session::listeners;
 /// # assert!(render(3).is_some());
 /// ```
 pub fn context() -> Context {
-    Context { token: tasks::current_token(), item_index: ITEM_INDEX.get() }
-}
-
-thread_local! {
-    static ITEM_INDEX: Cell<Option<usize>> = const { Cell::new(None) };
-}
-
-/// Calls `work`, which must not unwind, as if the item at `index` had a task of its own.
-#[inline]
-pub(crate) fn with_item_index<R>(index: usize, work: impl FnOnce() -> R) -> R {
-    let outer = ITEM_INDEX.replace(Some(index));
-    let result = work();
-    ITEM_INDEX.set(outer);
-    result
+    Context { token: tasks::current_token() }
 }
 
 /// A running task's view of itself. See [`context`].
 #[derive(Debug, Clone)]
 pub struct Context {
     token: Option<TaskToken>,
-    /// Replaces the index of a task that stands for several calls.
-    item_index: Option<usize>,
 }
 
 impl Context {
@@ -86,8 +70,7 @@ impl Context {
 
     /// The task's id, which is the same in every try, and when a lost result is computed again.
     pub fn task(&self) -> Option<TaskId> {
-        let task = self.token.as_ref()?.first_run;
-        Some(self.item_index.map_or(task, |index| TaskId { index: index as u32, ..task }))
+        self.token.as_ref().map(|token| token.first_run)
     }
 
     /// The current attempt. Later attempts have greater ids.
@@ -154,7 +137,7 @@ impl Context {
     /// share one key, so add the item to it.
     pub fn idempotency_key(&self) -> Option<String> {
         let task = self.task()?;
-        Some(format!("{}-{}", task.batch, self.item_index.unwrap_or(task.index as usize)))
+        Some(format!("{}-{}", task.batch, task.index))
     }
 
     /// Cancels the unfinished calls in the group `name` of this task's job, like

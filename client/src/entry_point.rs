@@ -14,7 +14,7 @@ use allhands_session::plan::exit_with;
 use crate::env_settings;
 use crate::function::entry::Entry;
 use crate::init_check;
-use crate::parallel::map::forget_context;
+use crate::parallel::batch_context::forget_context;
 use crate::payload::clear_decoded;
 
 /// Lets an executor find this program's functions by name.

@@ -31,10 +31,10 @@ pub use crate::execution::reading::{TentativeRead, read_tentatively};
 pub use crate::execution::watch::Watch;
 pub use crate::function::call::{BatchContext, CallOptions, CallResources};
 pub use crate::function::entry::TextFn;
+pub use crate::parallel::batch_context::lend as lend_context;
 pub use crate::parallel::growth::{
     CHECK_INTERVAL as GROWTH_CHECK_INTERVAL, next_spare_slots, spare_slots_max,
 };
-pub use crate::parallel::map::lend as lend_context;
 pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
 pub use allhands_calls::inbox::CallNumber;
 pub use allhands_calls::language;

@@ -111,10 +111,6 @@ pub use unblock::unblock;
 // Signatures need these, but programs seldom name them.
 #[doc(hidden)]
 pub use {
-    allhands_variables::{
-        ALLHANDS_CLUSTER as CLUSTER_VARIABLE, ALLHANDS_IDENTITY as IDENTITY_VARIABLE,
-    },
-    cluster::{ADDRESSES_FILE, IDENTITY_FOLDER},
     error::NotInExecutable,
     function::entry::UnknownFunction,
     function::into_arg::IntoArgs,
@@ -128,17 +124,6 @@ pub use {
 pub use function::a_result_cannot_borrow_so_return_String_in_place_of_str;
 #[doc(hidden)]
 pub use payload::to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task;
-
-// These belong to `Parallel::map` and its kin, which the iterator has replaced.
-#[doc(hidden)]
-pub use {function::items::Items, parallel::With};
-
-// These are deprecated names from the first release. They are re-exports, because a `#[deprecated]`
-// type alias would break `use allhands::Said::*`.
-#[doc(hidden)]
-pub use allhands_common::caching::{CacheLimits as Room, CacheSelection as Which};
-#[doc(hidden)]
-pub use allhands_common::wire::note::TaskMessage as Said;
 
 /// What most programs need: `use allhands::prelude::*`.
 pub mod prelude {

@@ -6,10 +6,9 @@
 //!   `groups` splits a task's calls into batches.
 //! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of
 //!   `stream`.
-//! * `inline` implements `n_jobs(1)`, and `reduce` combines results on the workers.
-//! * `loops` has `map` and similar methods. `with` has their variants with a shared context, and
-//!   `map` sends that context. `filter` implements `filter_map`, and `pieces` runs tasks of
-//!   several items.
+//! * `inline` implements `n_jobs(1)`.
+//! * `pieces` runs the tasks of a [loop](crate::iter), and `reduce` combines their results on the
+//!   workers. `batch_context` sends what all tasks of a batch share.
 //! * `intake` reads the calls, and `lookup` sends those that need a cache lookup first. `feed`
 //!   reads calls on another thread, and `gate` signals when one is ready.
 //! * `resume` gives the calls of a named run their cache keys, and `previous_results` finds the
@@ -26,11 +25,11 @@
 
 mod backend;
 pub(crate) mod batch;
+pub(crate) mod batch_context;
 mod cached;
 mod changed_files;
 mod feed;
 mod file_lists;
-mod filter;
 mod gate;
 mod gather;
 mod groups;
@@ -40,8 +39,6 @@ mod inline;
 mod intake;
 pub(crate) mod iter;
 mod lookup;
-mod loops;
-pub(crate) mod map;
 mod on_error;
 mod options;
 mod outcome;
@@ -54,20 +51,18 @@ mod sink;
 mod stream;
 pub(crate) mod untyped;
 mod window;
-mod with;
 
 pub use feed::Feed;
 pub use on_error::{Collect, FailAfter, FailFast, OnError};
 pub use options::BatchSize;
 pub(crate) use options::Options;
-pub use with::With;
 
 use allhands_common::failure::Cause;
 use futures_util::{Stream, StreamExt};
 
 use self::gather::CollectingRun;
 use self::iter::Results;
-use self::run::{MapContext, RunConfig};
+use self::run::{BatchContext, RunConfig};
 use self::sink::Collector;
 use crate::error::{PartialOutcomes, RunError, RunFailure, TaskError, TaskErrorKind, TryError};
 use crate::function::delayed::{Delayed, TypedCallSource};
@@ -144,7 +139,8 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<M::Out<R>, RunError> {
-        self.run_with_context(calls.into_iter(), MapContext::default())
+        let (ran, results) = run_and_collect::<R, M>(self.run_config(), calls.into_iter());
+        ran.map(|()| results)
     }
 
     /// Runs calls that return a `Result`, and returns the `Ok` values in order.
@@ -157,21 +153,8 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<Result<T, E>>>,
     ) -> Result<Vec<T>, TryError<E>> {
-        self.try_run_with_context(calls.into_iter(), MapContext::default())
-    }
-
-    fn try_run_with_context<T, E>(
-        &self,
-        calls: impl Iterator<Item = Delayed<Result<T, E>>>,
-        map_context: MapContext,
-    ) -> Result<Vec<T>, TryError<E>> {
-        let plan = RunConfig {
-            failure_limit: Some(1),
-            err_is_failure: true,
-            map_context,
-            ..self.run_config()
-        };
-        let (ran, mut results) = run_and_collect::<_, FailFast>(plan, calls);
+        let plan = RunConfig { failure_limit: Some(1), err_is_failure: true, ..self.run_config() };
+        let (ran, mut results) = run_and_collect::<_, FailFast>(plan, calls.into_iter());
         if let Err(run) = ran {
             return Err(match results.pop() {
                 Some(Err(error))
@@ -355,23 +338,13 @@ impl<M: OnError> Parallel<M> {
         gather.finish(&mut calls, &mut all).map(|()| all.results)
     }
 
-    fn run_with_context<R>(
-        &self,
-        calls: impl Iterator<Item = Delayed<R>>,
-        map_context: MapContext,
-    ) -> Result<M::Out<R>, RunError> {
-        let (ran, out) =
-            run_and_collect::<R, M>(RunConfig { map_context, ..self.run_config() }, calls);
-        ran.map(|()| out)
-    }
-
     fn run_config(&self) -> RunConfig<'_> {
         let failure_limit = self.mode.stop_after();
         RunConfig {
             options: &self.options,
             failure_limit,
             err_is_failure: false,
-            map_context: MapContext::default(),
+            batch_context: BatchContext::default(),
         }
     }
 }

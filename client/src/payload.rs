@@ -5,7 +5,7 @@
 //! * `arguments` holds the arguments of one call. [`arc_cache`] ensures that a large array behind
 //!   an `Arc` is encoded only once.
 //! * Cached calls are encoded a second time for their key, in a form that is never decoded:
-//!   [`canonical`].
+//!   [`canonical`]. The key also has the [`shape`] of the result's type.
 //! * `locks` warns of values that tasks cannot share. `detect_err` detects whether a result is an
 //!   `Err`. `text` formats a value for messages.
 //!
@@ -21,7 +21,8 @@ mod detect_err;
 mod error;
 pub(crate) mod handle;
 pub(crate) mod locks;
-pub(crate) mod released;
+mod released;
+pub(crate) mod shape;
 mod text;
 
 pub use allhands_executor::program::Codec;

@@ -148,13 +148,6 @@ impl TaskId {
         self.index.checked_sub(SEGMENT_IDS_START)
     }
 
-    /// The former name of [`Self::segment_number`], kept for programs written against earlier
-    /// releases.
-    #[doc(hidden)]
-    pub const fn stretch(self) -> Option<u32> {
-        self.segment_number()
-    }
-
     /// Encodes the id: the batch, then the index in little-endian.
     pub fn to_bytes(self) -> [u8; TASK_ID_BYTES] {
         let mut bytes = [0; TASK_ID_BYTES];

@@ -6,7 +6,7 @@
 use proc_macro2::TokenStream as Tokens;
 use quote::{quote, quote_spanned};
 use syn::spanned::Spanned;
-use syn::{Attribute, GenericParam, Generics, Ident, ItemFn, Type};
+use syn::{Attribute, GenericParam, Generics, Ident, ItemFn, Type, WherePredicate, parse_quote};
 
 use crate::attribute::TaskAttribute;
 use crate::digest;
@@ -57,6 +57,15 @@ struct TaskGenerator<'a> {
     ignored: u8,
     attribute: TaskAttribute,
     function: &'a ItemFn,
+}
+
+/// What the signatures of a task's call methods have in common.
+struct CallTypes {
+    generics: Generics,
+    /// The kind of result: the parameter of `Ret`.
+    kind: Tokens,
+    /// The type of the value that the caller gets.
+    value: Tokens,
 }
 
 impl TaskGenerator<'_> {
@@ -131,8 +140,7 @@ impl TaskGenerator<'_> {
             return quote!(::core::option::Option::None);
         }
         let called = self.callee();
-        let types = self.parameters.iter().map(|parameter| self.owned_type(parameter));
-        let types = self.checked(quote!((#(#types,)*)));
+        let types = self.argument_tuple();
         quote_spanned! {name.span()=> {
             fn begin() -> ::core::option::Option<#private::BeginFn> {
                 #[allow(unused_imports)]
@@ -183,105 +191,142 @@ impl TaskGenerator<'_> {
         }
     }
 
+    /// Generates `f::delayed`, `f::submit` and `f::call`.
     fn quote_call_methods(&self) -> Tokens {
-        let Self { krate, private, name, output, .. } = self;
+        let Self { krate, private, name, .. } = self;
         let vis = &self.function.vis;
-        let turbofish = self.turbofish();
-        let called = self.callee();
-        let names: Vec<&Ident> = self.parameters.iter().map(|parameter| &parameter.name).collect();
-        let types: Vec<Tokens> =
-            self.parameters.iter().map(|parameter| self.owned_type(parameter)).collect();
-        let tuple = self.checked(quote!((#(#types,)*)));
-        let types: Vec<Tokens> = types.into_iter().map(|ty| self.checked(ty)).collect();
-        let is_result = signature::is_result(output);
-        let output = self.checked(quote!(#output));
-        // The kind of result (the parameter of `Ret`) is normally inferred through an extra type
-        // parameter. Users call a generic task with a turbofish, which an extra parameter would
-        // break, so a generic task's kind is always `Value`.
-        let mut generics = self.generics.clone();
-        let (kind, mut value) = if self.is_generic() {
-            // A missing bound is reported where the types are checked, and not here again. The
-            // binder defers that check for a type that is not generic.
-            let bounds = &mut generics.make_where_clause().predicates;
-            bounds.push(syn::parse_quote!(for<'__any> #tuple: #krate::Args));
-            bounds.push(syn::parse_quote!(for<'__any> #output: #krate::Ret<#krate::Value>));
-            (quote!(#krate::Value), quote!(<#output as #krate::Ret<#krate::Value>>::Value))
-        } else {
-            // A bound cannot mention the `Value` of a checked type, so that gets a name.
-            generics.params.push(syn::parse_quote!(__Kind));
-            generics
-                .params
-                .push(syn::parse_quote!(__Value: #private::Serialize + #private::DeserializeOwned));
-            let bound = syn::parse_quote!(#output: #krate::Ret<__Kind, Value = __Value>);
-            generics.make_where_clause().predicates.push(bound);
-            (quote!(__Kind), quote!(__Value))
-        };
-        let recurrent = self.attribute.recurrent.then(|| quote!(.recurrent()));
-        if recurrent.is_some() {
-            let bound = syn::parse_quote!(#value: #krate::Recurs);
-            generics.make_where_clause().predicates.push(bound);
-            value = quote!(<#value as #krate::Recurs>::Value);
-        }
+
+        let parameters = self.parameters.iter().map(|parameter| {
+            let name = &parameter.name;
+            let ty = self.checked(self.owned_type(parameter));
+            quote!(#name: impl #krate::IntoArg<#ty>)
+        });
+        let parameters = quote!(#(#parameters),*);
+
+        let CallTypes { generics, kind, value } = self.call_types();
         let bounds = &generics.where_clause;
-        let kind_of_call = match &self.function.sig.asyncness {
-            Some(_) => quote!(#krate::Async<#kind>),
-            None => quote!(#kind),
-        };
-        let doc =
-            format!("Builds the call `{name}(..)` without running it; pass it to `Parallel`.");
-        let doc_submit =
-            format!("Submits the call `{name}(..)`; the `Execution` gives its result.");
-        let doc_call = format!("Submits the call `{name}(..)`, and waits for its value.");
+        let delayed = self.quote_delayed(&kind);
+
+        // `call` merges the function's own `Err` into its error, so that callers need only one `?`.
         let mut call_generics = generics.clone();
-        let (called_value, wait) = if is_result {
-            let bound = syn::parse_quote!(#value: #private::Fallible);
-            call_generics.make_where_clause().predicates.push(bound);
+        let (call_value, wait) = if signature::is_result(&self.output) {
+            add_bound(&mut call_generics, parse_quote!(#value: #private::Fallible));
             (quote!(<#value as #private::Fallible>::Ok), quote!(#private::Fallible::wait))
         } else {
             (value.clone(), quote!(#krate::Execution::result))
         };
         let call_bounds = &call_generics.where_clause;
-        let call = quote! {
-            #private::task_call::<#name, _, #tuple, #kind_of_call, _>(
-                #called #turbofish,
-                (#(#names,)*),
-            ) #recurrent
-        };
+
+        let doc_delayed =
+            format!("Builds the call `{name}(..)` without running it; pass it to `Parallel`.");
+        let doc_submit =
+            format!("Submits the call `{name}(..)`; the `Execution` gives its result.");
+        let doc_call = format!("Submits the call `{name}(..)`, and waits for its value.");
+
         quote! {
             #[allow(dead_code, non_camel_case_types, clippy::too_many_arguments)]
             #[allow(clippy::multiple_bound_locations)]
             impl #name {
-                #[doc = #doc]
+                #[doc = #doc_delayed]
                 #[inline]
-                #vis fn delayed #generics(
-                    #(#names: impl #krate::IntoArg<#types>),*
-                ) -> #krate::Delayed<#value>
+                #vis fn delayed #generics(#parameters) -> #krate::Delayed<#value>
                 #bounds
                 {
-                    #call
+                    #delayed
                 }
 
                 #[doc = #doc_submit]
                 #[inline]
-                #vis fn submit #generics(
-                    #(#names: impl #krate::IntoArg<#types>),*
-                ) -> #krate::Result<#krate::Execution<#value>>
+                #vis fn submit #generics(#parameters) -> #krate::Result<#krate::Execution<#value>>
                 #bounds
                 {
-                    #call.submit()
+                    #delayed.submit()
                 }
 
                 #[doc = #doc_call]
                 #[inline]
-                #vis fn call #generics(
-                    #(#names: impl #krate::IntoArg<#types>),*
-                ) -> #krate::Result<#called_value>
+                #vis fn call #generics(#parameters) -> #krate::Result<#call_value>
                 #call_bounds
                 {
-                    ::core::result::Result::Ok(#wait(&#call.submit()?)?)
+                    ::core::result::Result::Ok(#wait(&#delayed.submit()?)?)
                 }
             }
         }
+    }
+
+    fn call_types(&self) -> CallTypes {
+        let krate = &self.krate;
+        let mut types =
+            if self.is_generic() { self.generic_call_types() } else { self.inferred_call_types() };
+
+        // The caller of a recurrent task gets only the value of its last round.
+        if self.attribute.recurrent {
+            let round = &types.value;
+            add_bound(&mut types.generics, parse_quote!(#round: #krate::Recurs));
+            types.value = quote!(<#round as #krate::Recurs>::Value);
+        }
+        types
+    }
+
+    /// The kind of result is inferred through an extra type parameter.
+    fn inferred_call_types(&self) -> CallTypes {
+        let Self { krate, private, output, .. } = self;
+        let output = self.checked(quote!(#output));
+
+        // A bound cannot mention the `Value` of a checked type, so that gets a name.
+        let mut generics = self.generics.clone();
+        generics.params.push(parse_quote!(__Kind));
+        generics
+            .params
+            .push(parse_quote!(__Value: #private::Serialize + #private::DeserializeOwned));
+        add_bound(&mut generics, parse_quote!(#output: #krate::Ret<__Kind, Value = __Value>));
+
+        CallTypes { generics, kind: quote!(__Kind), value: quote!(__Value) }
+    }
+
+    /// Users call a generic task with a turbofish, which an extra type parameter would break. So
+    /// its kind of result is always `Value`.
+    fn generic_call_types(&self) -> CallTypes {
+        let Self { krate, output, .. } = self;
+        let arguments = self.argument_tuple();
+        let kind = quote!(#krate::Value);
+
+        // A missing bound is reported where the types are checked, and not here again. The binder
+        // defers that check for a type that is not generic.
+        let mut generics = self.generics.clone();
+        add_bound(&mut generics, parse_quote!(for<'__any> #arguments: #krate::Args));
+        add_bound(&mut generics, parse_quote!(for<'__any> #output: #krate::Ret<#kind>));
+
+        let value = quote!(<#output as #krate::Ret<#kind>>::Value);
+        CallTypes { generics, kind, value }
+    }
+
+    /// The expression that builds a `Delayed` from the parameters of a call method.
+    fn quote_delayed(&self, kind: &Tokens) -> Tokens {
+        let Self { krate, private, name, .. } = self;
+        let kind = match self.function.sig.asyncness {
+            Some(_) => quote!(#krate::Async<#kind>),
+            None => quote!(#kind),
+        };
+
+        let callee = self.callee();
+        let turbofish = self.turbofish();
+        let arguments = self.argument_tuple();
+        let names = self.parameters.iter().map(|parameter| &parameter.name);
+        let recurrent = self.attribute.recurrent.then(|| quote!(.recurrent()));
+
+        quote! {
+            #private::task_call::<#name, _, #arguments, #kind, _>(
+                #callee #turbofish,
+                (#(#names,)*),
+            ) #recurrent
+        }
+    }
+
+    /// The tuple of the types that are sent for the parameters.
+    fn argument_tuple(&self) -> Tokens {
+        let types = self.parameters.iter().map(|parameter| self.owned_type(parameter));
+        self.checked(quote!((#(#types,)*)))
     }
 
     /// Generates a separate trait check for each parameter type and for the return type. A compile
@@ -375,4 +420,8 @@ impl TaskGenerator<'_> {
         });
         self.is_generic().then(|| quote!(::<#(#arguments),*>))
     }
+}
+
+fn add_bound(generics: &mut Generics, bound: WherePredicate) {
+    generics.make_where_clause().predicates.push(bound);
 }

@@ -55,7 +55,7 @@ pub enum Event {
         /// The `sequence` of the first batch that the same `Parallel` call opened.
         first_sequence: u32,
         spec: Arc<BatchSpec>,
-        /// The data that all tasks share, which `map_with` sends only once.
+        /// The data that all tasks share, which is sent only once.
         context: Bytes,
         /// Whether this is a kept batch: the cluster keeps its outcomes for `Execution` handles
         /// until the batch is released. Segments of all kept batches are sent in the order in which

@@ -34,7 +34,7 @@ pub(crate) enum RunFailure {
     Cluster(Error),
     /// An argument cannot be encoded.
     Argument { index: usize, source: ArgumentError },
-    /// The context of `map_with` cannot be encoded.
+    /// The context that the calls share cannot be encoded.
     Context { source: EncodeError },
     /// What a loop's closure has captured cannot be sent.
     Capture(String),
@@ -142,11 +142,6 @@ impl RunError {
         }
     }
 
-    pub(crate) fn with_partial(mut self, outcomes: PartialOutcomes) -> Self {
-        self.0.partial_outcomes = outcomes;
-        self
-    }
-
     pub(crate) fn set_error_text(&mut self, text: String) {
         if let RunFailure::Task(error) = &mut self.0.reason {
             error.set_error_text(text);
@@ -181,7 +176,7 @@ impl fmt::Display for RunError {
                 write!(f, "task {index}: {source}")
             }
             RunFailure::Context { source } => {
-                write!(f, "cannot send the context of `map_with`: {source}")
+                write!(f, "cannot send the context that the calls share: {source}")
             }
             RunFailure::Function { index, source } => {
                 write!(f, "cannot send task {index}: {source}")

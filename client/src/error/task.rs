@@ -138,20 +138,6 @@ impl TaskError {
         self.into()
     }
 
-    /// Replaces the index of a task that took several items: by that of the item that the message
-    /// of its panic names, or else by `first_item`.
-    pub(crate) fn for_item(mut self, first_item: usize) -> Self {
-        self.0.index = first_item;
-        if let TaskErrorKind::Ended(Cause::Panicked { message, .. }) = &mut self.0.kind
-            && let Some((item, rest)) = message.split_once(": ")
-            && let Some(Ok(index)) = item.strip_prefix("item ").map(str::parse)
-        {
-            *message = rest.to_owned();
-            self.0.index = index;
-        }
-        self
-    }
-
     /// Sets the text of the function's own error.
     pub(crate) fn set_error_text(&mut self, text: String) {
         if let TaskErrorKind::Failed(error) = &mut self.0.kind {

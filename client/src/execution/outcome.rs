@@ -30,7 +30,7 @@ use super::reading::{Reading, poll_latest_outcome};
 use super::{Execution, UntypedExecution, type_probe};
 use crate::error::{TaskError, TaskErrorKind, batch_end_error};
 use crate::function::entry::{self, Entry};
-use crate::payload::released::shape::{self, Shape};
+use crate::payload::shape::{self, Shape};
 use crate::payload::{Codec, DecodeFn, Decoder, decoded_result};
 
 /// The encoded bytes of an outcome, on the heap or in a memory-mapped blob.

@@ -1,5 +1,4 @@
-//! The input items of `map` and similar methods: owned values, or references that [`borrowed`] has
-//! wrapped.
+//! The items of loops and calls: owned values, or references that [`borrowed`] has wrapped.
 //!
 //! The wrapper is needed because `&str` implements `Deserialize` for some lifetimes, and the
 //! compiler ignores lifetimes when it chooses between implementations. So no trait can take both
@@ -18,7 +17,7 @@ use super::checks::{Is, check};
 use super::delayed::Delayed;
 use super::entry::{self, Entry, Marker, WrappedFunction};
 use super::registry::{Task, state_of};
-use super::{Arg, Args, CapturesNothing, Ret};
+use super::{Arg, CapturesNothing, Ret};
 use crate::payload::{ArgWriter, EncodeError};
 
 /// Lets a [loop](crate::iter) or calls take references. Each item is encoded directly from its
@@ -93,11 +92,12 @@ impl<I: Iterator<Item: Lendable>> Borrowed<I> {
     #[track_caller]
     pub fn delayed<F, R, K>(self, f: F) -> ItemCalls<I, R::Value>
     where
-        F: for<'a> Fn(ItemParameter<'a, Self>) -> R + CapturesNothing,
+        F: for<'a> Fn(LentItem<'a, I::Item>) -> R + CapturesNothing,
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        let entry = item_entry::<Self, ForwardsTo<F>, _, R, K>(f);
+        let lend = move |item| <I::Item as Lendable>::Form::lend(item, f);
+        let entry = wrapper_entry::<ForwardsTo<F>, DecodedItem<I::Item>, _, R, K>(lend);
         ItemCalls { items: self.0, entry, result: PhantomData }
     }
 }
@@ -115,7 +115,8 @@ impl<I: Iterator<Item: Lendable>, R: DeserializeOwned> Iterator for ItemCalls<I,
     type Item = Delayed<R>;
 
     fn next(&mut self) -> Option<Delayed<R>> {
-        Some(call_for_item::<Borrowed<I>, R>(self.entry, self.items.next()?))
+        let item = self.items.next()?;
+        Some(Delayed::new(self.entry, |writer| item.put(writer)))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -123,77 +124,11 @@ impl<I: Iterator<Item: Lendable>, R: DeserializeOwned> Iterator for ItemCalls<I,
     }
 }
 
-/// The input of [`map`](crate::Parallel::map) and similar methods: anything that yields owned serde
-/// values, or [`borrowed`] references.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` does not yield items for tasks",
-    label = "not an iterator of owned serde values",
-    note = "for references, as from `v.iter()` or `text.lines()`, write `allhands::borrowed(items)`",
-    note = "derive `serde::Serialize` and `serde::Deserialize` for the items, or enable the \
-         feature `serde` of their crate"
-)]
-pub trait Items {
-    /// The type of an item in the calling program, before it is encoded.
-    type Item: Serialize;
+/// The type in which the user's function receives the item `T`.
+type LentItem<'a, T> = <<T as Lendable>::Form as Lend>::Lent<'a>;
 
-    #[doc(hidden)]
-    type Form: Form;
-
-    #[doc(hidden)]
-    fn into_items(self) -> impl Iterator<Item = Self::Item>;
-
-    #[doc(hidden)]
-    fn put(item: &Self::Item, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError>;
-
-    /// Moves the item into its call, if `put` has postponed the encoding.
-    #[doc(hidden)]
-    fn give(_item: Self::Item, _writer: &ArgWriter<'_>) {}
-
-    /// Whether `give` moves the item into the call, which allows `put` to postpone the encoding.
-    #[doc(hidden)]
-    const GIVES: bool = false;
-}
-
-#[diagnostic::do_not_recommend]
-impl<I: IntoIterator<Item: Arg>> Items for I {
-    type Item = I::Item;
-    type Form = ByValue<I::Item>;
-    const GIVES: bool = true;
-
-    fn into_items(self) -> impl Iterator<Item = I::Item> {
-        self.into_iter()
-    }
-
-    #[inline]
-    fn put(item: &I::Item, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-        writer.put_owned(item)
-    }
-
-    fn give(item: I::Item, writer: &ArgWriter<'_>) {
-        <(I::Item,)>::give((item,), writer);
-    }
-}
-
-#[diagnostic::do_not_recommend]
-impl<I: Iterator<Item: Lendable>> Items for Borrowed<I> {
-    type Item = I::Item;
-    type Form = <I::Item as Lendable>::Form;
-
-    fn into_items(self) -> impl Iterator<Item = I::Item> {
-        self.0
-    }
-
-    #[inline]
-    fn put(item: &I::Item, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-        item.put(writer)
-    }
-}
-
-/// The type in which the user's function receives an item of `I`: a value or a reference.
-pub(crate) type ItemParameter<'a, I> = <<I as Items>::Form as Lend>::Lent<'a>;
-
-/// The owned type into which a task decodes an item of `I`.
-pub(crate) type DecodedItem<I> = <<I as Items>::Form as Form>::Decoded;
+/// The owned type into which a task decodes the item `T`.
+type DecodedItem<T> = <<T as Lendable>::Form as Form>::Decoded;
 
 /// A type that a task can borrow: any argument, `str`, `[T]` or `Path`.
 pub trait Referent: Serialize + 'static {
@@ -385,42 +320,4 @@ where
     let entry = entry::of::<F, (T,), K, W>(&f);
     state_of(entry).set_call_site(Location::caller());
     entry
-}
-
-/// Builds one call of `f` for each item. The marker `W` names the user's function that `f` wraps.
-#[track_caller]
-pub(crate) fn calls_for_items<I, W, F, R, K>(
-    items: I,
-    f: F,
-) -> impl Iterator<Item = Delayed<R::Value>> + use<I, W, F, R, K>
-where
-    I: Items,
-    W: Marker,
-    F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
-    R: Ret<K>,
-{
-    let entry = item_entry::<I, W, F, R, K>(f);
-    items.into_items().map(move |item| call_for_item::<I, _>(entry, item))
-}
-
-/// Returns the entry that lends an item of `I` to `f`.
-#[track_caller]
-fn item_entry<I: Items, W: Marker, F, R: Ret<K>, K>(f: F) -> &'static Entry
-where
-    F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
-{
-    wrapper_entry::<W, DecodedItem<I>, _, R, K>(move |item| I::Form::lend(item, f))
-}
-
-/// Builds the call of `entry` with one item.
-#[inline]
-pub(crate) fn call_for_item<I: Items, R: DeserializeOwned>(
-    entry: &'static Entry,
-    item: I::Item,
-) -> Delayed<R> {
-    let put = |item: &I::Item, writer: &mut ArgWriter<'_>| {
-        writer.set_next_moved(I::GIVES);
-        I::put(item, writer)
-    };
-    Delayed::from_owned(entry, item, put, I::give)
 }

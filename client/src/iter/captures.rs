@@ -18,7 +18,9 @@ use super::closure::Handle;
 use crate::function::Arg;
 use crate::function::items::{ByReference, ByValue, Capturable, Lend, Referent};
 use crate::overhead;
-use crate::parallel::map::{decode_context, decode_or_panic, encode_context, reuse_files};
+use crate::parallel::batch_context::{
+    decode_context, decode_or_panic, encode_context, reuse_files,
+};
 use crate::payload::{Codec, encode};
 
 /// Makes a closure that a [loop](crate::iter) can send to its tasks, with the listed variables.

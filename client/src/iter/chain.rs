@@ -8,7 +8,7 @@ use super::closure::{Closure, ReceivedClosure};
 use super::item::Item;
 use super::source::Source;
 use crate::function::items::Lend;
-use crate::parallel::map::lend;
+use crate::parallel::batch_context::lend;
 
 /// The source and the adapters of a [`DistIter`](super::DistIter).
 ///

@@ -14,7 +14,7 @@ use rustc_hash::FxBuildHasher;
 use serde::{Deserialize, Serialize};
 
 use super::captures::Values;
-use crate::parallel::map::encode_context;
+use crate::parallel::batch_context::encode_context;
 use crate::parallel::pieces::LoopContext;
 
 /// A function that a loop can send to its tasks: it captures nothing, or comes from
@@ -152,7 +152,7 @@ impl ReceivedClosure {
 mod tests {
     use super::*;
     use crate::capture;
-    use crate::parallel::map::decode_or_panic;
+    use crate::parallel::batch_context::decode_or_panic;
 
     fn round_trip<F: Closure>(f: F) -> Result<F, String> {
         let context = to_context(&[PackedClosure::new(&f)], true)?;

@@ -16,7 +16,7 @@ use crate::function::{Arg, CapturesNothing, Value, registry};
 use crate::overhead::LoopTask;
 use crate::parallel::Parallel;
 use crate::parallel::pieces::PieceRun;
-use crate::parallel::reduce::{LocalTree, Node, combiner_entry};
+use crate::parallel::reduce::{LocalTree, combiner_entry};
 
 type Changes<C> = <<C as Chain>::Source as Source>::Changes;
 
@@ -170,11 +170,8 @@ impl<C: Chain> DistIter<C> {
         let join = combiner_entry::<CombiningTask<C>, T, _>(join);
         let run = self.plan.open(method, self.source.remaining())?;
         let calls = Calls::new(self.source, self.plan.limits, C::HAS_STATE, &run, entry);
-        let place = |calls: &mut Calls<C::Source, T>, index| {
-            calls.source.end_piece(index);
-            Node::leaf(index)
-        };
-        run.tree()?.reduce_subtrees(calls, join, &place, stops_at)
+        let on_end = |calls: &mut Calls<C::Source, T>, index| calls.source.end_piece(index);
+        run.tree()?.reduce(calls, join, on_end, stops_at)
     }
 }
 

@@ -21,7 +21,7 @@ use allhands_executor::{panics, predicates};
 use bytes::Bytes;
 
 use super::Options;
-use super::run::{MapContext, Run, RunConfig, check_in_parallel};
+use super::run::{BatchContext, Run, RunConfig, check_in_parallel};
 use crate::error::{PartialOutcomes, RunFailure, TaskError, TaskErrorKind};
 use crate::execution::fill;
 use crate::function::call::Call;
@@ -33,10 +33,10 @@ use crate::shared::put::with_inline_cluster;
 /// Runs tasks one after the other.
 pub(super) struct InlineRunner {
     options: Options,
-    map_context: MapContext,
+    batch_context: BatchContext,
     /// Whether a function's own `Err` counts as a failure.
     err_is_failure: bool,
-    /// A synthetic batch id. The decoded `map_with` context is cached by batch id, so it is decoded
+    /// A synthetic batch id. The decoded batch context is cached by batch id, so it is decoded
     /// only once.
     batch: BatchId,
     /// The number of tasks that were started so far.
@@ -54,13 +54,13 @@ type TaskResult = Result<(), TaskError>;
 
 impl InlineRunner {
     pub(super) fn new(
-        RunConfig { options, err_is_failure, map_context, .. }: RunConfig<'_>,
+        RunConfig { options, err_is_failure, batch_context, .. }: RunConfig<'_>,
     ) -> Self {
         panics::install();
         let batch = context::inline_batch_id();
         Self {
             options: options.clone(),
-            map_context,
+            batch_context,
             err_is_failure,
             batch,
             started_count: 0,
@@ -145,14 +145,15 @@ impl InlineRunner {
         index: usize,
         decode: DecodeFn<'_>,
     ) -> Result<TaskResult, RunFailure> {
-        let Self { options, map_context, err_is_failure, last_result, last_result_arrays, .. } =
-            self;
+        let Self {
+            options, batch_context, err_is_failure, last_result, last_result_arrays, ..
+        } = self;
         call.validate_cached_result(options.cluster.as_ref());
         let plan = RunConfig {
             options,
             failure_limit: None,
             err_is_failure: *err_is_failure,
-            map_context: map_context.clone(),
+            batch_context: batch_context.clone(),
         };
         let mut run = Run::open(plan, true).map_err(|error| RunFailure::Cluster(error.into()))?;
         // Set the counter to `index` only while appending, so that errors show the call's original
@@ -196,8 +197,8 @@ impl InlineRunner {
             [] => None,
             _ => Some(fill::resolve_arguments(call)?),
         };
-        // The caller may itself be a task, so save its `map_with` context, and restore it below.
-        let outer = context::swap(Some((self.map_context.context.clone(), self.batch)));
+        // The caller may itself be a task, so save its batch context, and restore it below.
+        let outer = context::swap(Some((self.batch_context.context.clone(), self.batch)));
         let run = call.entry.call();
         drop(handles::take());
         let (status, executions) = referenced::collect_executions(|| {
@@ -256,7 +257,7 @@ impl InlineRunner {
     }
 
     fn task_error(&self, call: &Call, index: usize, kind: TaskErrorKind) -> TaskError {
-        TaskError::new(index, self.map_context.label(call.entry), call.arguments_text(), kind)
+        TaskError::new(index, self.batch_context.label(call.entry), call.arguments_text(), kind)
     }
 }
 

@@ -52,14 +52,8 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
         self.source.calls_mut()
     }
 
-    /// Ends the run with `error`.
-    pub(super) fn fail(self, error: TaskError) -> RunError {
-        self.mark_failed();
-        error.into()
-    }
-
-    /// Like [`fail`](Self::fail), but an error of the whole run is returned as `run` would return
-    /// it, and not as that of a task.
+    /// Ends the run with `error`. An error of the whole run is returned as `run` would return it,
+    /// and not as that of a task.
     pub(crate) fn fail_as_run(self, error: TaskError) -> RunError {
         self.mark_failed();
         drop(self);

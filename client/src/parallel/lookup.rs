@@ -115,9 +115,9 @@ impl Run {
             ready += 1;
             Ok(())
         });
-        // A stale call is resubmitted on its own, without the `map_with` context. So only runs
+        // A stale call is resubmitted on its own, without the batch context. So only runs
         // without a context can repeat calls.
-        let may_repeat = self.defaults().map_context.context.is_empty();
+        let may_repeat = self.defaults().batch_context.context.is_empty();
         if let (Some(keys), Some(cluster)) = (&mut self.resume_keys, self.backend.cluster()) {
             keys.previous_results.find_reusable(keyed, cluster, &mut |reused| {
                 if may_repeat && reused.idempotent {

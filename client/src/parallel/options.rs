@@ -21,9 +21,7 @@ use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::env_settings;
 use crate::error::RunFailure;
-use crate::function::call::{
-    CallOptions, CallResources, InputsDigest, ceil_millis, check_group_name,
-};
+use crate::function::call::{CallOptions, CallResources, ceil_millis, check_group_name};
 use crate::progress::{Callback, ItemCounter, Progress, ProgressDisplay};
 
 /// How many tasks an executor gets at a time.
@@ -108,12 +106,6 @@ impl Options {
         let settings = env_settings::at_startup();
         let env = settings.env.clone();
         Self { env, paths: settings.current_paths(), ..Self::from_call_options(call_options) }
-    }
-
-    /// The digest of the settings that go into the keys of cached calls. Computing it reads the
-    /// files.
-    pub(super) fn settings_digest(&self) -> crate::Result<Option<InputsDigest>> {
-        InputsDigest::compute(&self.env, &self.paths, Check::Walk, self.initializer_digest())
     }
 
     /// Builds the batch options for `cluster`: the environment, the files and the initializer.

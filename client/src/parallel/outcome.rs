@@ -227,14 +227,14 @@ impl Run {
             let (function, stand_ins) = split_argument_tag(tag);
             let entry = *functions.get(usize::from(function))?;
             Some((
-                defaults.map_context.label(entry),
+                defaults.batch_context.label(entry),
                 entry.arguments_text(codec, &strings[..arity], stand_ins),
             ))
         });
         let (function, arguments) = found.unwrap_or_else(|| {
             let label = functions
                 .first()
-                .map(|entry| defaults.map_context.label(entry))
+                .map(|entry| defaults.batch_context.label(entry))
                 .unwrap_or_default();
             (label, "(arguments no longer available)".into())
         });

@@ -1,14 +1,14 @@
-//! Runs tasks that each take a *piece*: several consecutive items. The [iterator](crate::iter) and
-//! the reductions of [`With`](super::With) are built on this.
+//! Runs tasks that each take a *piece*: several consecutive items. The [iterator](crate::iter) is
+//! built on this.
 
 use allhands_calls::arrays::handles::ReferencedArray;
 use bytes::Bytes;
 
+use super::batch_context::store_if_large;
 use super::iter::Results;
-use super::map::store_if_large;
 use super::reduce::ReductionTree;
-use super::run::{MapContext, RunConfig};
-use super::{FailAfter, OnError, Parallel};
+use super::run::{BatchContext, RunConfig};
+use super::{FailAfter, Parallel};
 use crate::error::{Result, RunError};
 use crate::function::delayed::Delayed;
 use crate::progress::ItemCounter;
@@ -22,29 +22,30 @@ pub(crate) struct LoopContext {
 }
 
 /// The settings of one run over pieces.
-pub(crate) struct PieceRun<M = FailAfter> {
-    parallel: Parallel<M>,
-    map_context: MapContext,
+pub(crate) struct PieceRun {
+    parallel: Parallel<FailAfter>,
+    batch_context: BatchContext,
 }
 
-impl<M: OnError> PieceRun<M> {
-    /// `total` is the number of items, if it is known.
-    pub(super) fn new(
-        mut parallel: Parallel<M>,
-        map_context: MapContext,
+impl PieceRun {
+    /// The run of a loop, which the first failure stops. `label` names its tasks, and `total` is
+    /// the number of items, if it is known.
+    pub(crate) fn of_loop(
+        mut parallel: Parallel,
+        label: String,
+        context: LoopContext,
         total: Option<u64>,
-    ) -> Self {
+    ) -> Result<Self, RunError> {
         let options = &mut parallel.options;
+
+        let mut batch_context = store_if_large(options, context.encoded, context.canonical)?;
+        batch_context.arrays.extend(context.arrays);
+        batch_context.label = Some(label);
+
         let shows_progress = options.verbose > 0 || options.progress.is_some();
         options.item_counter = shows_progress.then(|| ItemCounter::new(total));
-        Self { parallel, map_context }
-    }
 
-    /// Records the length of the next piece. A length of 0 says that no items are left.
-    pub(crate) fn add_piece(&self, len: usize) {
-        if let Some(counter) = &self.parallel.options.item_counter {
-            counter.add_piece(len);
-        }
+        Ok(Self { parallel: parallel.fail_after(1), batch_context })
     }
 
     pub(crate) fn item_counter(&self) -> Option<ItemCounter> {
@@ -53,23 +54,7 @@ impl<M: OnError> PieceRun<M> {
 
     /// A tree that combines the results of the pieces on the workers.
     pub(crate) fn tree(&self) -> Result<ReductionTree> {
-        ReductionTree::new(&self.parallel, self.map_context.clone())
-    }
-}
-
-impl PieceRun {
-    /// The run of a loop, which the first failure stops. `label` names its tasks.
-    pub(crate) fn of_loop(
-        parallel: Parallel,
-        label: String,
-        context: LoopContext,
-        total: Option<u64>,
-    ) -> Result<Self, RunError> {
-        let mut map_context =
-            store_if_large(&parallel.options, context.encoded, context.canonical)?;
-        map_context.arrays.extend(context.arrays);
-        map_context.label = Some(label);
-        Ok(Self::new(parallel.fail_after(1), map_context, total))
+        ReductionTree::new(&self.parallel.options, self.batch_context.clone())
     }
 
     /// Opens the run of `calls`, whose results come in order or as they arrive.
@@ -77,8 +62,8 @@ impl PieceRun {
     where
         I: Iterator<Item = Delayed<R>>,
     {
-        let map_context = self.map_context.clone();
-        Results::new(RunConfig { map_context, ..self.parallel.run_config() }, calls, is_ordered)
+        let batch_context = self.batch_context.clone();
+        Results::new(RunConfig { batch_context, ..self.parallel.run_config() }, calls, is_ordered)
     }
 }
 

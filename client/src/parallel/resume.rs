@@ -84,7 +84,7 @@ pub(super) struct NamedRunKeys {
 }
 
 impl NamedRunKeys {
-    /// Returns `None` unless `options` make the run resumable. `context` is the `map_with` context
+    /// Returns `None` unless `options` make the run resumable. `context` is the batch context
     /// in canonical form.
     pub(super) fn new(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
         let Some(name) = options.run_name().map(str::to_owned) else { return Ok(None) };

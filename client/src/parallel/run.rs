@@ -6,7 +6,7 @@
 
 use std::ptr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use allhands_calls::arrays::handles;
 use allhands_calls::caller_span::CallerSpan;
@@ -18,12 +18,12 @@ use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::outbox::{Notify, Outbox};
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_WEIGHT_DIVISOR};
+use allhands_common::function::FunctionName;
 use allhands_common::id::WorkerId;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::environment;
-use allhands_session::blobs::SessionBlobs;
 use allhands_session::data_plane::trees::late_files::{LateFiles, Writers};
 use allhands_session::plan;
 use bytes::Bytes;
@@ -98,7 +98,7 @@ pub(super) struct RunConfig<'a> {
     pub(super) failure_limit: Option<u32>,
     /// Whether a function's own `Err` counts as a failure.
     pub(super) err_is_failure: bool,
-    pub(super) map_context: MapContext,
+    pub(super) batch_context: BatchContext,
 }
 
 /// The default settings of a part (one batch of the run). Individual calls may override them. Calls
@@ -109,24 +109,24 @@ pub(super) struct PartDefaults {
     /// The environment variables and files that the batch's tasks get.
     pub(super) batch_options: BatchOptions,
     name: Option<String>,
-    pub(super) map_context: MapContext,
+    pub(super) batch_context: BatchContext,
 }
 
-/// The context value that `with` or `map_with` shares with all tasks of a run.
+/// What all tasks of a run share: a loop's closures, or the function of a Python call.
 #[derive(Debug, Clone, Default)]
-pub(super) struct MapContext {
+pub(super) struct BatchContext {
     /// The encoded context.
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
     pub(super) arrays: Vec<handles::ReferencedArray>,
-    /// The display name of a Python function. The `Entry` cannot supply it, because Python
-    /// functions share one entry.
+    /// The display name of a loop or of a Python function. The `Entry` cannot supply it, because
+    /// Python functions share one entry.
     pub(super) label: Option<String>,
     /// The context in canonical form, for cache keys. Empty unless the run is resumable.
     pub(super) canonical_context: Vec<u8>,
 }
 
-impl MapContext {
+impl BatchContext {
     /// The function's display name.
     pub(super) fn label(&self, entry: &'static Entry) -> String {
         self.label.clone().unwrap_or_else(|| entry.label())
@@ -136,15 +136,21 @@ impl MapContext {
 /// One part of the call: a batch of tasks with one policy.
 pub(super) struct OpenBatch {
     pub(super) outbox: Arc<Outbox>,
-    /// The encoded options of the part's calls, without the environment variables and files in
-    /// `defaults`.
-    encoded_options: (Policy, BatchOptions),
+    options: PartOptions,
     pub(super) defaults: Arc<PartDefaults>,
     /// The part's functions, indexed by their number.
     pub(super) functions: Vec<&'static Entry>,
     pub(super) call_indices: CallIndices,
     /// Whether the batch is closed to new tasks.
     sealed: bool,
+}
+
+/// The encoded options of a part's calls, without the environment variables and files of its
+/// [`PartDefaults`].
+#[derive(PartialEq)]
+struct PartOptions {
+    policy: Policy,
+    batch_options: BatchOptions,
 }
 
 /// The part that a function's tasks go to.
@@ -169,11 +175,11 @@ impl Run {
     /// Opens a run that has no tasks yet. With `holds_all_outcomes`, outcomes are buffered until
     /// the end instead of being read one by one.
     pub(super) fn open(plan: RunConfig<'_>, holds_all_outcomes: bool) -> Result<Self, RunError> {
-        let RunConfig { options, failure_limit, err_is_failure, mut map_context } = plan;
+        let RunConfig { options, failure_limit, err_is_failure, mut batch_context } = plan;
         let mut call_options = options.call_options.clone();
         let unreadable =
             |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
-        let mut resume_keys = NamedRunKeys::new(options, &map_context.canonical_context)
+        let mut resume_keys = NamedRunKeys::new(options, &batch_context.canonical_context)
             .map_err(unreadable)?
             .map(Box::new);
         // For a named run, only the program enforces the failure limit. The cluster must keep
@@ -204,12 +210,12 @@ impl Run {
             .then(|| Box::new(Growth::new(call_options.policy())));
         let mut cached_calls = CachedCalls::new(options);
         let mut batch_options = options
-            .batch_options(backend.cluster(), &mut map_context.arrays)
+            .batch_options(backend.cluster(), &mut batch_context.arrays)
             .map_err(unreadable)?;
         batch_options.env.extend(cached_calls.digest_env_variable().map_err(unreadable)?);
         batch_options.env.splice(..0, environment::executor_variables(is_remote));
         let name = options.name.clone();
-        let defaults = Arc::new(PartDefaults { call_options, batch_options, name, map_context });
+        let defaults = Arc::new(PartDefaults { call_options, batch_options, name, batch_context });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
         if let Some(planned) = &mut expected_total {
             planned.set(None);
@@ -317,7 +323,7 @@ impl Run {
             self.cached_calls.prepare_call(call, index, &self.inbox)?;
         }
         if let Some(keys) = &mut self.resume_keys {
-            keys.assign_key(call, &self.defaults.map_context.label, index)?;
+            keys.assign_key(call, &self.defaults.batch_context.label, index)?;
             if index == 0
                 && let Some(cluster) = self.backend.cluster()
             {
@@ -470,124 +476,164 @@ impl Run {
     /// differ from the previous task's.
     #[cold]
     fn find_target(&mut self, call: &Call) -> Result<AppendTarget, RunFailure> {
-        if let (Some((last_patch, target)), Some(patch)) =
-            (&self.last_override_target, call.overrides())
+        if let Some((last_overrides, target)) = &self.last_override_target
             && ptr::eq(target.entry, call.entry)
-            && last_patch == patch
+            && call.overrides() == Some(last_overrides)
         {
             return Ok(*target);
         }
+
         let index = self.appended_count;
-        let entry = call.entry;
         let name = call.function_name().map_err(|source| RunFailure::Function { index, source })?;
         check_in_parallel(call)?;
+
         let mut call_options = call.effective_options(&self.defaults.call_options);
         call_options.validate().map_err(RunFailure::InvalidOption)?;
         // Ignore `memo` and `defer` from `#[task]`. They apply only to calls that are submitted one
         // by one.
         call_options.equal_calls = None;
-        // Compare options in encoded form, where an explicit default equals an unset option.
-        let encoded_options = call.encode_options(call_options.clone(), BatchOptions::default());
-        let shared = &self.defaults.map_context;
-        let function = || function_spec(entry, name, shared.label(entry));
-        for (place, part) in self.parts.iter_mut().enumerate() {
-            let is_alike = Arc::ptr_eq(&part.defaults, &self.defaults)
-                && part.encoded_options == encoded_options;
+
+        // In encoded form an explicit default equals an unset option, so such calls share a part.
+        let (policy, batch_options) =
+            call.encode_options(call_options.clone(), BatchOptions::default());
+        let options = PartOptions { policy, batch_options };
+
+        let target = match self.join_part(call.entry, name, &options) {
+            Some(target) => target,
+            None => {
+                let spec = self.part_spec(call, name, call_options)?;
+                self.open_part(call.entry, spec, options)?
+            }
+        };
+        self.cache_target(call, target);
+        Ok(target)
+    }
+
+    /// Finds an open part with these options, and adds the function to it if it is new there.
+    fn join_part(
+        &mut self,
+        entry: &'static Entry,
+        name: FunctionName,
+        options: &PartOptions,
+    ) -> Option<AppendTarget> {
+        for (part_index, part) in self.parts.iter_mut().enumerate() {
+            let is_alike = Arc::ptr_eq(&part.defaults, &self.defaults) && part.options == *options;
             if !is_alike || part.sealed || part.call_indices.task_count() == PART_TASKS_MAX {
                 continue;
             }
+
             let number = match part.functions.iter().position(|other| ptr::eq(*other, entry)) {
                 Some(number) => u8::try_from(number).ok(),
                 None => {
-                    part.outbox.add_function(function()).inspect(|_| part.functions.push(entry))
+                    let label = self.defaults.batch_context.label(entry);
+                    let function = function_spec(entry, name, label);
+                    part.outbox.add_function(function).inspect(|_| part.functions.push(entry))
                 }
             };
-            if let Some(number) = number {
-                return Ok(self.cache_target(call, place, number));
+
+            // A part that has no room for another function is passed over.
+            if let Some(function_number) = number {
+                return Some(AppendTarget { entry, part_index, function_number });
             }
         }
-        // The deadline applies to the whole call, so a later part has less time.
-        let passed = self.parts.first().map_or(Duration::ZERO, |_| self.started_at.elapsed());
-        let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        call_options.deadline_ms =
-            call_options.deadline_ms.map(|limit| limit.saturating_sub(passed));
+        None
+    }
+
+    /// Describes the batch of a new part, whose first task is `call`.
+    fn part_spec(
+        &mut self,
+        call: &Call,
+        name: FunctionName,
+        mut call_options: CallOptions,
+    ) -> Result<BatchSpec, RunFailure> {
+        // The deadline applies to the whole run. With the full time, a later part would outlive it.
+        if !self.parts.is_empty()
+            && let Some(deadline_ms) = &mut call_options.deadline_ms
+        {
+            let passed_ms = self.started_at.elapsed().as_millis();
+            *deadline_ms = deadline_ms.saturating_sub(u64::try_from(passed_ms).unwrap_or(u64::MAX));
+        }
+
         let (policy, options) =
             call.encode_options(call_options, self.defaults.batch_options.clone());
         if let Some(growth) = &mut self.growth {
             growth.note_policy(&policy);
         }
+
+        let label = self.defaults.batch_context.label(call.entry);
         let spec = BatchSpec {
-            name: self
-                .defaults
-                .name
-                .clone()
-                .unwrap_or_else(|| self.defaults.map_context.label(entry)),
-            functions: vec![function()],
+            name: self.defaults.name.clone().unwrap_or_else(|| label.clone()),
+            functions: vec![function_spec(call.entry, name, label)],
             policy,
             options,
         };
-        if let Some(refusal) = check_spec(&spec).err().and_then(|end| batch_end_error(&end)) {
-            return Err(RunFailure::Cluster(refusal));
+
+        // The cluster would refuse such a batch too, but only after its tasks have been sent.
+        match check_spec(&spec).err().and_then(|end| batch_end_error(&end)) {
+            Some(refusal) => Err(RunFailure::Cluster(refusal)),
+            None => Ok(spec),
         }
-        let place = self.parts.len();
-        if place == 0 {
-            self.late_files = LateFiles::watch(&spec.options, self.writers);
-        }
-        let number = u32::try_from(place).unwrap_or(u32::MAX);
-        let inbox = Arc::clone(&self.inbox);
-        self.inbox.lock_state().part_count = number + 1;
-        let outbox = Outbox::new(spec, self.defaults.map_context.context.clone(), inbox, number);
-        let data = self.backend.blobs();
-        let context_arrays = &self.defaults.map_context.arrays;
-        if let Some(data) = data {
-            context_arrays
-                .iter()
-                .try_for_each(|named| data.share_with_workers(&named.mapping))
-                .map_err(cluster_reason)?;
-        }
-        let data_plane = data.and_then(SessionBlobs::data_plane);
-        if let Some(data_plane) = data_plane {
-            data_plane
-                .session()
-                .persist_blobs(context_arrays, (&[], &[]))
-                .map_err(cluster_reason)?;
-        }
-        if data_plane.is_some() || data.is_none() {
-            let keep_alives = context_arrays
-                .iter()
-                .map(|named| Arc::clone(&named.mapping) as KeepAlive)
-                .collect();
-            outbox.set_common_needs(ChunkNeeds::from_arguments(context_arrays, []), keep_alives);
-        }
-        let outbox = Arc::new(outbox);
-        let functions = vec![entry];
-        let call_indices = CallIndices::default();
-        let defaults = Arc::clone(&self.defaults);
-        self.parts.push(OpenBatch {
-            outbox,
-            encoded_options,
-            defaults,
-            functions,
-            call_indices,
-            sealed: false,
-        });
-        Ok(self.cache_target(call, place, 0))
     }
 
-    fn cache_target(
+    /// Adds a part whose only function so far is `entry`.
+    fn open_part(
         &mut self,
-        call: &Call,
-        part_index: usize,
-        function_number: u8,
-    ) -> AppendTarget {
-        let target = AppendTarget { entry: call.entry, part_index, function_number };
+        entry: &'static Entry,
+        spec: BatchSpec,
+        options: PartOptions,
+    ) -> Result<AppendTarget, RunFailure> {
+        let part_index = self.parts.len();
+        if part_index == 0 {
+            self.late_files = LateFiles::watch(&spec.options, self.writers);
+        }
+
+        let number = u32::try_from(part_index).unwrap_or(u32::MAX);
+        self.inbox.lock_state().part_count = number + 1;
+
+        let context = self.defaults.batch_context.context.clone();
+        let outbox = Outbox::new(spec, context, Arc::clone(&self.inbox), number);
+        self.share_context_arrays(&outbox)?;
+
+        self.parts.push(OpenBatch {
+            outbox: Arc::new(outbox),
+            options,
+            defaults: Arc::clone(&self.defaults),
+            functions: vec![entry],
+            call_indices: CallIndices::default(),
+            sealed: false,
+        });
+        Ok(AppendTarget { entry, part_index, function_number: 0 })
+    }
+
+    /// Lets the tasks of `outbox` find the arrays of the context. No task's arguments name them, so
+    /// nothing else would bring them to the workers.
+    fn share_context_arrays(&self, outbox: &Outbox) -> Result<(), RunFailure> {
+        let arrays = &self.defaults.batch_context.arrays;
+
+        // Inside a task there is no session: the worker has the arrays.
+        if let Some(blobs) = self.backend.blobs() {
+            for array in arrays {
+                blobs.share_with_workers(&array.mapping).map_err(cluster_reason)?;
+            }
+
+            // The tasks of an embedded cluster map this process's own files, and fetch nothing.
+            let Some(data_plane) = blobs.data_plane() else { return Ok(()) };
+            data_plane.session().persist_blobs(arrays, (&[], &[])).map_err(cluster_reason)?;
+        }
+
+        let keep_alives =
+            arrays.iter().map(|array| Arc::clone(&array.mapping) as KeepAlive).collect();
+        outbox.set_common_needs(ChunkNeeds::from_arguments(arrays, []), keep_alives);
+        Ok(())
+    }
+
+    fn cache_target(&mut self, call: &Call, target: AppendTarget) {
         // Remember the two cases separately, so that a task without its own options never reuses
         // the target of a task with them.
         match call.overrides() {
             None => self.last_default_target = Some(target),
             Some(patch) => self.last_override_target = Some((patch.clone(), target)),
         }
-        target
     }
 
     /// Sends the open segments before the caller waits. Does nothing in a task, where only whole

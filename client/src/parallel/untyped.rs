@@ -17,9 +17,9 @@ use allhands_session::blobs::SessionBlobs;
 use allhands_session::data_plane::trees::late_files::Writers;
 use serde::Serialize;
 
+use super::batch_context::store_context;
 use super::gather::IN_FLIGHT_BYTES_MAX;
-use super::map::store_context;
-use super::run::{AppendStatus, MapContext, PartDefaults, Run, RunConfig};
+use super::run::{AppendStatus, BatchContext, PartDefaults, Run, RunConfig};
 use super::stream::OutcomeStream;
 use super::window::ReadAheadWindow;
 use super::{Options, run_error};
@@ -68,9 +68,9 @@ impl UntypedRun {
     /// calls: the reader decides when to stop.
     pub(crate) fn open(options: &Options, ahead: ReadAhead) -> Result<Self, RunError> {
         options.validate(None).map_err(run_error)?;
-        let map_context = MapContext::default();
+        let batch_context = BatchContext::default();
         Self::from_config(
-            RunConfig { options, failure_limit: None, err_is_failure: false, map_context },
+            RunConfig { options, failure_limit: None, err_is_failure: false, batch_context },
             ahead,
             false,
         )
@@ -117,14 +117,14 @@ impl UntypedRun {
         let arrays = handles::take();
         let context = context?;
         let shared =
-            MapContext { context, arrays, label: Some(label), canonical_context: Vec::new() };
+            BatchContext { context, arrays, label: Some(label), canonical_context: Vec::new() };
         let mut defaults = PartDefaults::clone(&self.base_defaults);
         let plane = self.outcomes.run.backend.blobs().and_then(SessionBlobs::data_plane);
         defaults.batch_options.extend(env);
         let persisted =
             plane.map(|plane| plane.prepare_batch_trees(&mut defaults.batch_options.trees));
         persisted.transpose().map_err(|error| run_error(RunFailure::Cluster(error.into())))?;
-        defaults.map_context = shared;
+        defaults.batch_context = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }
 

@@ -32,7 +32,7 @@
 //! | name | the name of the `#[task]`, or the path of any other function |
 //! | version | the digest of the task's source, with those that `depends_on` names, as 32 hexadecimal digits; or `version = n`, as a decimal number, with `+` and such a digest where there is a `depends_on`; or, with `key = "program"` and for functions without `#[task]`, the program's blake3, `+` and the function's place in it |
 //! | instance | for a generic task, the function's type with its type arguments; for a task that shares its name with another in the program, its whole path; else empty |
-//! | shape of the result | the [digest](super::released::shape) that releases up to 0.1.1 have put there, so that their results are found; and the byte `01` where those cannot be trusted |
+//! | shape of the result | the [digest](super::shape) that releases up to 0.1.1 have put there, so that their results are found; and the byte `01` where those cannot be trusted |
 //! | value | each argument, as below; one that `ignore` names is the byte `00` |
 //!
 //! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or

@@ -2,8 +2,6 @@
 //! They are needed to read the cached results and detached jobs of those releases. The Python
 //! extension also still uses bincode for its few types.
 
-pub(crate) mod shape;
-
 use std::any::type_name;
 
 use bincode::config::{Configuration, Fixint, LittleEndian, standard};

@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use allhands::{Cause, Cluster, Parallel, Prefer, Shared, delayed};
+use allhands::Cause;
+use allhands::prelude::*;
 
 fn sum(part: Shared<[u64]>) -> u64 {
     part.iter().sum()
@@ -79,20 +80,19 @@ fn tasks_read_rows_of_a_memory_mapped_file() {
         image.iter().map(|pixel| u64::from(*pixel)).sum::<u64>()
     };
     let rows = (0..8).map(|row| images.rows(row..row + 1));
-    let sums = Parallel::new().on(&cluster).map(rows, mean).unwrap();
+    let sums = Parallel::new().on(&cluster).run(rows.into_iter().map(delayed(mean))).unwrap();
     let expected: Vec<u64> =
         cube.chunks(256).map(|image| image.iter().map(|pixel| u64::from(*pixel)).sum()).collect();
     assert_eq!(sums, expected);
 }
 
 #[allhands::test]
-fn value_passed_to_all_tasks_of_a_run_may_contain_shared_arrays() {
+fn loop_may_capture_a_shared_array() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let table = cluster.put(&numbers(1000)).unwrap();
-    let looked_up = Parallel::new()
-        .on(&cluster)
-        .map_with((table, 2u64), 0..100usize, |(table, times), at| table[at] * times)
-        .unwrap();
+    let places = (0..100usize).into_dist_iter().with_options(Parallel::new().on(&cluster));
+    let doubled = places.map(capture!([table] | at | table[at] * 2));
+    let looked_up: Vec<u64> = doubled.collect().unwrap();
     assert_eq!(looked_up, (0..100).map(|at| 2 * at).collect::<Vec<u64>>());
 }
 
@@ -101,7 +101,7 @@ fn task_can_return_a_slice_of_its_argument() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let shared = cluster.put(&numbers(100)).unwrap();
     let first_half = |all: Shared<[u64]>| all.slice(0..all.len() / 2);
-    let halves = Parallel::new().on(&cluster).map([shared.clone()], first_half).unwrap();
+    let halves = Parallel::new().on(&cluster).run([delayed(first_half)(shared.clone())]).unwrap();
     assert_eq!(&*halves[0], &shared[..50]);
 }
 
@@ -117,12 +117,12 @@ fn change_to_an_array_file_after_opening_is_detected() {
     // The client test-decodes the first call of each function, so here the client itself should
     // notice that the file has changed.
     let sum = |all: Shared<[u8]>| all.iter().map(|byte| u64::from(*byte)).sum::<u64>();
-    let error = parallel.map([shared.clone()], sum).unwrap_err().to_string();
+    let error = parallel.run([delayed(sum)(shared.clone())]).unwrap_err().to_string();
     assert!(error.contains(&format!("{path} was changed")), "{error}");
     // The client does not decode later calls, so now the task should notice the change.
     let anew = Shared::<[u8]>::open(file.path()).unwrap();
-    assert_eq!(parallel.map([anew], sum).unwrap(), [126]);
-    let error = parallel.map([shared], sum).unwrap_err();
+    assert_eq!(parallel.run([delayed(sum)(anew)]).unwrap(), [126]);
+    let error = parallel.run([delayed(sum)(shared)]).unwrap_err();
     let cause = error.task().unwrap().cause();
     assert_eq!(cause, Some(&Cause::SourceChanged { path }), "{error}");
 }
@@ -170,7 +170,7 @@ fn file_truncated_while_a_task_reads_it_is_detected() {
     // A handle from before the change should be refused even if the task does not read the array.
     let length = |all: Shared<[u8]>| all.len();
     assert!(
-        Parallel::new().on(&cluster).map([shared], length).is_err(),
+        Parallel::new().on(&cluster).run([delayed(length)(shared)]).is_err(),
         "a handle on a file that has changed should be refused"
     );
 }
@@ -180,7 +180,7 @@ fn an_array_of_another_cluster_is_refused() {
     let one = Cluster::embedded().slots(1).start().unwrap();
     let other = Cluster::embedded().slots(1).start().unwrap();
     let shared = one.put(&numbers(10)).unwrap();
-    let error = Parallel::new().on(&other).map([shared], sum).unwrap_err().to_string();
+    let error = Parallel::new().on(&other).run([delayed(sum)(shared)]).unwrap_err().to_string();
     assert!(error.contains("another cluster") && error.contains("cluster.put"), "{error}");
 }
 
@@ -229,8 +229,11 @@ fn large_and_small_arguments_can_be_mixed_in_one_call() {
 fn error_shows_the_length_of_a_large_argument_instead_of_its_content() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let fail = |text: String| -> u8 { panic!("fails on purpose for {} bytes", text.len()) };
-    let error =
-        Parallel::new().on(&cluster).map(["x".repeat(3 << 20)], fail).unwrap_err().to_string();
+    let error = Parallel::new()
+        .on(&cluster)
+        .run([delayed(fail)("x".repeat(3 << 20))])
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("(a value of 3145733 bytes)"), "{error}");
     assert!(error.contains("on purpose for 3145728 bytes"), "{error}");
 }
@@ -259,7 +262,8 @@ fn error_of_a_failed_run_includes_large_results_finished_so_far() {
         assert!(n != 3, "task 3 fails on purpose");
         vec![n; 1 << 20]
     };
-    let error = Parallel::new().on(&cluster).batch_size(1).map(0..4, make).unwrap_err();
+    let error =
+        Parallel::new().on(&cluster).batch_size(1).run((0..4).map(delayed(make))).unwrap_err();
     let partial = error.partial::<Vec<u64>>();
     let done: Vec<u64> = partial.iter().flatten().map(|array| array[0]).collect();
     assert!(
@@ -270,38 +274,26 @@ fn error_of_a_failed_run_includes_large_results_finished_so_far() {
 }
 
 #[allhands::test]
-fn remaining_tasks_of_a_run_fail_once_the_file_of_their_shared_array_is_modified() {
+fn loop_fails_once_the_file_of_its_captured_array_is_modified() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [1u8; 64]).unwrap();
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let shared = Shared::<[u8]>::open(file.path()).unwrap();
     let path = file.path().to_str().unwrap().to_owned();
     // All tasks share one handle, which the executor decodes only once. Task 4 modifies the file,
-    // so it and all later tasks should fail.
-    let outcomes = Parallel::new().on(&cluster).on_error(allhands::Collect).map_with(
-        (shared, path),
-        0..10u32,
-        |(array, path), n| {
-            if n == 4 {
-                tick();
-                std::fs::write(path, [2u8; 64]).unwrap();
-            }
-            u32::from(array[0]) * n
-        },
-    );
-    for (n, outcome) in (0u32..).zip(outcomes.unwrap()) {
-        match outcome {
-            Ok(value) => assert!(
-                n < 4 && value == n,
-                "only tasks before task 4 should succeed, but task {n} gave {value}"
-            ),
-            Err(error) => {
-                let changed = matches!(error.cause(), Some(Cause::SourceChanged { .. }));
-                assert!(
-                    n >= 4 && changed,
-                    "task {n} should fail only because the file has changed: {error}"
-                );
-            }
+    // so the loop should end there.
+    let read = capture!([shared, path] |n: u32| {
+        if n == 4 {
+            tick();
+            std::fs::write(path, [2u8; 64]).unwrap();
         }
-    }
+        u32::from(shared[0]) * n
+    });
+    let options = Parallel::new().on(&cluster).pre_dispatch(1);
+    let mut outcomes = (0..10).into_dist_iter().with_options(options).map(read).into_iter();
+    assert!(outcomes.by_ref().take(4).map(Result::unwrap).eq(0..4));
+    let error = outcomes.next().unwrap().unwrap_err();
+    let cause = error.as_run().unwrap().task().unwrap().cause();
+    assert!(matches!(cause, Some(Cause::SourceChanged { .. })), "{error}");
+    assert!(outcomes.next().is_none());
 }

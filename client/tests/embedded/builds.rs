@@ -21,8 +21,12 @@ fn program() {
     let parallel = Parallel::new().resume("stages").env("MODE", "fast");
     // Each argument occurs twice.
     let items = || (0..calls).map(|n| (n / 2, counts.clone()));
-    let first = parallel.map(items(), |(n, counts)| tally(&counts).min(1) + n).unwrap();
-    let second = parallel.map(items(), |(n, counts)| tally(&counts).min(1) * n).unwrap();
+    let first = parallel
+        .run(items().map(delayed(|(n, counts): (u64, PathBuf)| tally(&counts).min(1) + n)))
+        .unwrap();
+    let second = parallel
+        .run(items().map(delayed(|(n, counts): (u64, PathBuf)| tally(&counts).min(1) * n)))
+        .unwrap();
     assert!(first.into_iter().eq(items().map(|(n, _)| 1 + n)));
     assert!(second.into_iter().eq(items().map(|(n, _)| n)));
 }

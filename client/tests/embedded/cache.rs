@@ -728,19 +728,29 @@ fn resumed_run_repeats_only_failed_and_changed_calls() {
 fn identical_calls_in_a_resumable_run_are_not_deduplicated() {
     let place = Place::new();
     let parallel = Parallel::new().on(&place.cluster()).resume("draws");
-    let draw = || parallel.map(vec![place.counts.clone(); 3], |counts| tally(&counts)).unwrap();
+    let draw = || {
+        parallel
+            .run(
+                vec![place.counts.clone(); 3]
+                    .into_iter()
+                    .map(delayed(|counts: PathBuf| tally(&counts))),
+            )
+            .unwrap()
+    };
     let mut all = [draw(), draw()].concat();
     all.sort_unstable();
     assert_eq!(all, [1, 2, 3, 4, 5, 6]);
 }
 
 #[allhands::test]
-fn resumed_run_repeats_its_calls_if_the_value_passed_to_all_tasks_changed() {
+fn resumed_loop_repeats_its_calls_if_a_captured_value_changed() {
     let place = Place::new();
     let parallel = Parallel::new().on(&place.cluster()).n_jobs(1).resume("context");
-    let divide = |by: u64| parallel.map_with(by, [1, 0], |by, n: u64| by / n).unwrap_err();
-    for by in [5, 7] {
-        assert_eq!(divide(by).partial::<u64>()[0], Some(by));
+    for by in [5u64, 7] {
+        let divisors = [1u64, 0].into_dist_iter().with_options(&parallel);
+        let mut quotients = divisors.map(allhands::capture!([by] | n | by / n)).into_iter();
+        assert_eq!(quotients.next().unwrap().unwrap(), by);
+        quotients.next().unwrap().unwrap_err();
     }
 }
 
@@ -752,8 +762,11 @@ fn resumed_run_repeats_its_calls_if_a_declared_input_file_changed() {
     for byte in [5, 7] {
         std::fs::write(&input, [byte]).unwrap();
         let calls = [1, 0].map(|by| (input.clone(), by));
-        let failed =
-            parallel.map(calls, |(input, by): (_, u8)| std::fs::read(input).unwrap()[0] / by);
+        let failed = parallel.run(
+            calls
+                .into_iter()
+                .map(delayed(|(input, by): (PathBuf, u8)| std::fs::read(input).unwrap()[0] / by)),
+        );
         assert_eq!(failed.unwrap_err().partial::<u8>()[0], Some(byte));
     }
 }

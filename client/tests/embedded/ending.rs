@@ -151,7 +151,7 @@ fn program_killed_by_a_signal_leaves_no_array_files() {
 #[allhands::test]
 fn environment_variable_sets_the_default_n_jobs() {
     let test = "ending::environment_variable_sets_the_default_n_jobs";
-    let process = |parallel: Parallel| parallel.map([0], |_: u8| std::process::id());
+    let process = |parallel: Parallel| parallel.run([delayed(std::process::id)()]);
     match role().as_deref() {
         Some("one") => {
             assert_eq!(process(Parallel::new()).unwrap(), [std::process::id()]);
@@ -213,7 +213,8 @@ fn full_disk_fails_the_run_at_once_and_the_error_says_so() {
     }
     let begun = Instant::now();
     // Use small arguments, because large ones would stay in memory and not fill the disk.
-    let call = |_| Parallel::new().map(["x".repeat(48 << 10)], |text| text.len()).err();
+    let call =
+        |_| Parallel::new().run([delayed(|text: String| text.len())("x".repeat(48 << 10))]).err();
     let error = (0..512).find_map(call).unwrap();
     let text = error.to_string();
     assert!(text.starts_with("the embedded cluster has ended") && error.retry_can_help(), "{text}");
@@ -267,7 +268,8 @@ fn array_count_is_not_limited_by_the_open_file_limit() {
         return;
     }
     let arrays: Vec<Shared<[u64]>> = (0..1000).map(|n| allhands::put(&[n; 10]).unwrap()).collect();
-    let sums = Parallel::new().map(arrays, |array: Shared<[u64]>| array.iter().sum::<u64>());
+    let sums = Parallel::new()
+        .run(arrays.into_iter().map(delayed(|array: Shared<[u64]>| array.iter().sum::<u64>())));
     assert_eq!(sums.unwrap(), (0..1000).map(|n| 10 * n).collect::<Vec<_>>());
 }
 

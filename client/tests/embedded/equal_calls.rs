@@ -205,7 +205,8 @@ fn memoized_calls_with_other_settings_are_not_equal() {
     // initializer, so they should not reuse it.
     let own = ask();
     assert_eq!(own.result().unwrap(), (None, None));
-    let in_task = |parallel: Parallel| parallel.map([()], |()| ask().result().unwrap()).unwrap();
+    let in_task =
+        |parallel: Parallel| parallel.run([delayed(|| ask().result().unwrap())()]).unwrap();
     assert_eq!(in_task(Parallel::new().env("WORD", "a")), [(Some("a".into()), None)]);
     let prepared = Parallel::new().initializer(|n: u8| NUMBER.set(n), (7,));
     assert_eq!(in_task(prepared), [(None, Some(7))]);

@@ -2,14 +2,11 @@
 //! calls that may fail.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use allhands::prelude::*;
 use allhands::{Cause, Failure, RunError, TaskErrorKind, TryError};
-
-use crate::tally::{counted, file, tally};
 
 /// Uses half a kibibyte of stack per level.
 fn depth(n: u64, path: &[u8; 512]) -> u64 {
@@ -55,7 +52,7 @@ fn task_has_a_higher_oom_score_than_the_program_that_submitted_it() {
 /// initialises the whole process.
 #[test]
 fn plain_test_can_run_tasks_if_another_test_has_the_allhands_test_attribute() {
-    assert_eq!(Parallel::new().map(0..3u64, |n| n + 1).unwrap(), [1, 2, 3]);
+    assert_eq!(Parallel::new().run((0..3).map(delayed(|n: u64| n + 1))).unwrap(), [1, 2, 3]);
 }
 
 /// The lines that this process's logger has received.
@@ -188,52 +185,6 @@ fn error_for_a_killed_task_says_that_memory_may_have_run_out() {
 
 fn doubled(n: u64) -> u64 {
     n * 2
-}
-
-#[allhands::test]
-fn reduce_combines_results_in_order_on_the_workers() {
-    let parallel = Parallel::new();
-    let texts = || (0..100u32).map(delayed(|n: u32| format!("{n} ")));
-    let joined: String = (0..100).map(|n| format!("{n} ")).collect();
-    assert_eq!(parallel.reduce(texts(), |a, b| a + &b).unwrap(), Some(joined.clone()));
-    let folded = parallel.fold(texts(), String::new(), |all, one| all + &one, |a, b| a + &b);
-    assert_eq!(folded.unwrap(), joined);
-
-    let nothing = || std::iter::empty::<Delayed<u64>>();
-    assert_eq!(parallel.reduce(nothing(), |a, b| a + b).unwrap(), None);
-    assert_eq!(parallel.fold(nothing(), 7u64, |a, b| a + b, |a, b| a + b).unwrap(), 7);
-    assert_eq!(parallel.reduce([delayed(doubled)(4)], |a, b| a + b).unwrap(), Some(8));
-    let failing = (8..10).map(delayed(|n: u64| assert!(n != 9, "9 fails on purpose")));
-    let error = parallel.reduce(failing, |(), ()| ()).unwrap_err().to_string();
-    assert!(error.contains("9 fails on purpose"), "{error}");
-}
-
-/// Returns true if it has run alone and has found the environment variable `SAID`.
-#[expect(clippy::disallowed_methods, reason = "gives other tasks time to start")]
-fn alone(lock: PathBuf) -> bool {
-    let is_alone = std::fs::create_dir(&lock).is_ok();
-    std::thread::sleep(Duration::from_millis(20));
-    is_alone && std::fs::remove_dir(&lock).is_ok() && std::env::var("SAID").is_ok()
-}
-
-fn all_alone(parallel: Parallel, lock: PathBuf) -> bool {
-    // Each priority gets its own batch, so `n_jobs(1)` has to hold across three batches.
-    let calls = (0..12).map(|n| delayed(alone)(lock.clone()).priority(n % 3));
-    parallel.n_jobs(1).env("SAID", "").reduce(calls, |a, b| a && b).unwrap().unwrap()
-}
-
-#[allhands::test]
-fn reduce_honours_the_parallel_options() {
-    let cluster = Cluster::embedded().slots(4).start().unwrap();
-    let parallel = Parallel::new().on(&cluster);
-    let (_directory, file) = file();
-    assert!(all_alone(parallel.clone(), file.clone()));
-    let in_a_task = parallel.map([file.clone()], |lock: PathBuf| all_alone(Parallel::new(), lock));
-    assert_eq!(in_a_task.unwrap(), [true]);
-
-    let panics = delayed(|file: PathBuf| assert_eq!(tally(&file), 0));
-    parallel.retries(3).idempotent(false).reduce([panics(file.clone())], |(), ()| ()).unwrap_err();
-    assert_eq!(counted(&file), 1);
 }
 
 #[allhands::test]

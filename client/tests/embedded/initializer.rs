@@ -20,30 +20,35 @@ fn scaled(n: u64) -> u64 {
 fn each_parallel_finds_what_its_own_initializer_has_set() {
     for (factor, jobs) in [(2, -1), (3, -1), (2, 1), (4, 1)] {
         let parallel = Parallel::new().n_jobs(jobs).initializer(set, (factor,));
-        assert_eq!(parallel.map(1..4, scaled).unwrap(), [factor, 2 * factor, 3 * factor]);
+        assert_eq!(
+            parallel.run((1..4).map(delayed(scaled))).unwrap(),
+            [factor, 2 * factor, 3 * factor]
+        );
     }
     let threads = Parallel::new().prefer(Prefer::Threads).n_jobs(4).initializer(set, (5,));
-    assert_eq!(threads.map([1; 8], scaled).unwrap(), [5; 8]);
-    let sum =
-        Parallel::new().initializer(set, (2,)).reduce((1..4).map(delayed(scaled)), |a, b| a + b);
-    assert_eq!(sum.unwrap(), Some(12));
+    assert_eq!(threads.run([1; 8].map(delayed(scaled))).unwrap(), [5; 8]);
+    let numbers = (1..4).into_dist_iter().with_options(Parallel::new().initializer(set, (2,)));
+    assert_eq!(numbers.map(scaled).reduce_with(|a, b| a + b).unwrap(), Some(12));
     assert_eq!(FACTOR.get(), None);
-    assert_eq!(Parallel::new().map([()], |()| FACTOR.get().copied()).unwrap(), [None]);
+    assert_eq!(Parallel::new().run([delayed(|| FACTOR.get().copied())()]).unwrap(), [None]);
 }
 
 #[allhands::test]
 fn calls_of_a_task_have_its_initializer_unless_they_name_another() {
     let nested = |n: u64| {
-        let own = Parallel::new().initializer(set, (10,)).map([n], scaled).unwrap();
+        let own = Parallel::new().initializer(set, (10,)).run([delayed(scaled)(n)]).unwrap();
         (delayed(scaled)(n).submit().unwrap().result().unwrap(), own[0])
     };
-    assert_eq!(Parallel::new().initializer(set, (2,)).map([3], nested).unwrap(), [(6, 30)]);
+    assert_eq!(
+        Parallel::new().initializer(set, (2,)).run([delayed(nested)(3)]).unwrap(),
+        [(6, 30)]
+    );
 }
 
 #[allhands::test]
 fn initializer_may_call_and_have_large_arguments() {
     let prepare = |text: String, array: Shared<[u64]>| {
-        set(Parallel::new().map([text.len() as u64], |n| n + 1).unwrap()[0] + array[0]);
+        set(Parallel::new().run([delayed(|n| n + 1)(text.len() as u64)]).unwrap()[0] + array[0]);
     };
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let arguments = ("x".repeat(5_000_000), cluster.put(&[2u64]).unwrap());
@@ -72,13 +77,14 @@ fn failed_initializer_fails_the_tasks_and_runs_again_for_the_next_call() {
         );
     }
     std::fs::write(&path, "four").unwrap();
-    assert_eq!(parallel.map([1, 2], scaled).unwrap(), [4, 8]);
+    assert_eq!(parallel.run([1, 2].map(delayed(scaled))).unwrap(), [4, 8]);
 
     let panics = parallel.clone().initializer(|n: u8| assert!(n == 0, "fails on purpose"), (1,));
-    let error = panics.map([1], scaled).unwrap_err().to_string();
+    let error = panics.run([delayed(scaled)(1)]).unwrap_err().to_string();
     assert!(error.contains("the initializer") && error.contains("fails on purpose"), "{error}");
     let execution = cluster.submit(delayed(|n: u64| n)(1)).unwrap();
-    let error = parallel.initializer(set, (&execution,)).map([1], scaled).unwrap_err().to_string();
+    let error =
+        parallel.initializer(set, (&execution,)).run([delayed(scaled)(1)]).unwrap_err().to_string();
     assert!(error.contains("cannot hold an execution"), "{error}");
 }
 
@@ -91,7 +97,7 @@ fn named_run_does_not_take_the_results_of_another_initializer() {
         let parallel =
             Parallel::new().on(&cluster).n_jobs(1).resume("scaled").initializer(set, (factor,));
         // Make the run fail on its second item, so that the same program may resume it.
-        let error = parallel.map([1, 0], fails_at_zero).unwrap_err();
+        let error = parallel.run([1, 0].map(delayed(fails_at_zero))).unwrap_err();
         assert_eq!(error.partial::<u64>()[0], Some(12 * factor));
     }
 }

@@ -147,6 +147,7 @@ fn progress_counts_items() {
     assert_eq!(*last.lock().unwrap(), (100, Some(100)));
     (0..90).into_dist_iter().with_min_len(7).with_options(&options).max().unwrap();
     assert_eq!(*last.lock().unwrap(), (90, Some(90)));
-    options.with(&()).fold(0..500, 0, |(), a, b| a + b, |(), a, b| a + b).unwrap();
+    let sums = (0..500).into_dist_iter().with_options(&options).fold(|| 0, |a, b| a + b);
+    sums.sum::<i32>().unwrap();
     assert_eq!(*last.lock().unwrap(), (500, Some(500)));
 }

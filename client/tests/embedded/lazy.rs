@@ -13,7 +13,7 @@ fn on(slots: u32) -> Parallel {
 }
 
 fn squares() -> Vec<u64> {
-    Parallel::new().map(0..100u64, |n| n * n).unwrap()
+    Parallel::new().run((0..100).map(delayed(|n: u64| n * n))).unwrap()
 }
 
 fn check(task: fn(usize) -> Delayed<u64>) {
@@ -84,7 +84,7 @@ fn threaded_calls_of_a_task_get_their_n_jobs() {
         let calls = (0..all).map(|_| delayed(meet)(all, String::new()));
         Parallel::new().prefer(Prefer::Threads).n_jobs(all as i32).run(calls).unwrap().len()
     };
-    assert_eq!(on(2).map([100], nested).unwrap(), [100]);
+    assert_eq!(on(2).run([delayed(nested)(100)]).unwrap(), [100]);
 }
 
 /// Forty tasks resume at once, which is more than a process lets run. They all block on a lock that

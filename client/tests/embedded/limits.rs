@@ -79,8 +79,7 @@ fn limits_hold_in_a_task() {
 #[allhands::test]
 fn context_that_fits_into_no_message_is_stored_whatever_max_nbytes_says() {
     let parallel = Parallel::new().max_nbytes(usize::MAX);
-    let lengths = parallel.map_with("x".repeat(9 << 20), [0_usize], |text, n| text.len() + n);
-    assert_eq!(lengths.unwrap(), [9 << 20]);
+    assert_eq!(crate::loops::captured_length(&parallel, 9 << 20, ""), 9 << 20);
 }
 
 #[allhands::test]

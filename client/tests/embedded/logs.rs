@@ -30,13 +30,6 @@ fn next(told: &Receiver<Note>, task: TaskId) -> TaskMessage {
     }
 }
 
-#[test]
-fn type_names_from_the_first_release_still_compile() {
-    let _: fn(Note) -> allhands::Said = |note| note.said;
-    assert_eq!(allhands::Room::NONE, allhands::CacheLimits::NONE);
-    assert_eq!(allhands::Which::All, allhands::CacheSelection::All);
-}
-
 /// Reports progress until the file `until` exists.
 #[allhands::task]
 #[expect(clippy::disallowed_methods, reason = "the task is slow on purpose")]

@@ -45,9 +45,9 @@ fn every_way() -> Result<u64, Failure> {
     let squares: Vec<u64> = (0..CALLS).map(square).collect();
     let calls = || (0..CALLS).map(delayed(square));
     assert_eq!(Parallel::new().run(calls())?, squares);
-    assert_eq!(Parallel::new().map(0..CALLS, |n| n * n)?, squares);
     let added: Vec<u64> = (0..CALLS).map(|n| n + 7).collect();
-    assert_eq!(Parallel::new().map_with(7u64, 0..CALLS, |context, n| context + n)?, added);
+    let sums = (0..CALLS).into_dist_iter().map(allhands::capture!([seven = 7u64] | n | seven + n));
+    assert_eq!(sums.collect::<Vec<_>>()?, added);
     let each = Parallel::new().run_collect((0..5).map(delayed(fails_at_three)))?;
     let failed: Vec<bool> = each.iter().map(Result::is_err).collect();
     assert_eq!(failed, [false, false, false, true, false]);
@@ -199,19 +199,23 @@ fn options(long: usize) -> Result<u64, Failure> {
     let too_long = delayed(|text: String| text.len())("x".repeat(5 << 20));
     let error = Parallel::new().run([too_long]).unwrap_err().to_string();
     assert!(error.contains("the arguments of") && error.contains("limit"), "{error}");
-    let context = "x".repeat(5 << 20);
-    let calls = std::iter::once("y".repeat(3 << 20));
-    let lengths = Parallel::new().map_with(context, calls, |one, other| one.len() + other.len())?;
-    assert_eq!(lengths, [8 << 20]);
+    let length = crate::loops::captured_length(&Parallel::new(), 5 << 20, &"y".repeat(3 << 20));
+    assert_eq!(length, 8 << 20);
     // Results above 1 MiB stay on the worker until they are read, so this tests that path too.
     let texts = Parallel::new().run((1..4).map(|n| delayed(repeated)(n, long)))?;
     let variable = |_: u64| std::env::var("SET_IN_A_TASK").unwrap_or_default();
     let configured = Parallel::new().env("SET_IN_A_TASK", "yes").prefer(Prefer::Threads);
     assert_eq!(
-        configured.clone().on_error(Collect).map(0..2, variable)?.into_iter().flatten().count(),
+        configured
+            .clone()
+            .on_error(Collect)
+            .run((0..2).map(delayed(variable)))?
+            .into_iter()
+            .flatten()
+            .count(),
         2
     );
-    assert_eq!(as_strs(&configured.map(0..2, variable)?), ["yes", "yes"]);
+    assert_eq!(as_strs(&configured.run((0..2).map(delayed(variable)))?), ["yes", "yes"]);
     Ok(texts.into_iter().map(|text| text.len() as u64).sum())
 }
 

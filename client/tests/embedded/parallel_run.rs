@@ -168,32 +168,18 @@ fn dropping_an_unfinished_run_frees_its_cores_at_once() {
 }
 
 #[allhands::test]
-fn tasks_receive_the_shared_value_and_the_environment_variables_of_their_run() {
-    let table: Vec<u64> = (0..1000).map(square).collect();
-    let found =
-        Parallel::new().map_with(table.clone(), 0..1000usize, |table, at| table[at]).unwrap();
-    assert_eq!(found, table);
+fn tasks_receive_the_environment_variables_of_their_run() {
     let results = Parallel::new()
         .env("ALLHANDS_TEST_WORD", "hello")
-        .map([0u8], |_| std::env::var("ALLHANDS_TEST_WORD").unwrap_or_default())
+        .run([delayed(|_: u8| std::env::var("ALLHANDS_TEST_WORD").unwrap_or_default())(0)])
         .unwrap();
     assert_eq!(results, ["hello"]);
 }
 
 #[allhands::test]
-fn value_passed_to_all_tasks_of_a_run_may_be_a_large_vector_or_set() {
-    let prices = vec![1.5f64; 1_000_000];
-    assert_eq!(Parallel::new().map_with(prices, 0..4usize, |p, at| p[at]).unwrap(), [1.5; 4]);
-    let names: BTreeSet<String> = (0..200_000).map(|n| format!("name {n}")).collect();
-    let is_there = |names: &BTreeSet<String>, name: String| names.contains(&name);
-    let asked = ["name 7", "nobody"].map(String::from);
-    let parallel = Parallel::new().max_nbytes(None);
-    assert_eq!(parallel.map_with(names, asked, is_there).unwrap(), [true, false]);
-}
-
-#[allhands::test]
 fn results_of_many_megabytes_are_returned() {
-    let lengths = Parallel::new().map([1usize, 3 << 20, 1, 3 << 20], |n| vec![7u8; n]).unwrap();
+    let lengths =
+        Parallel::new().run([1usize, 3 << 20, 1, 3 << 20].map(delayed(|n| vec![7u8; n]))).unwrap();
     assert_eq!(lengths.iter().map(Vec::len).collect::<Vec<_>>(), [1, 3 << 20, 1, 3 << 20]);
     let sum: usize = Parallel::new()
         .run_iter((0..64).map(delayed(|_: u32| "x".repeat(1 << 20))))

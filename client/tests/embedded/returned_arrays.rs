@@ -133,7 +133,7 @@ fn task_can_return_an_array_it_received() {
 fn large_result_may_contain_array_handles() {
     let both = |seed: u64| (numbers(seed), made(seed));
     let cluster = embedded();
-    for (values, array) in Parallel::new().on(&cluster).map(0..3u64, both).unwrap() {
+    for (values, array) in Parallel::new().on(&cluster).run((0..3u64).map(delayed(both))).unwrap() {
         assert!(values == *array);
     }
 }
@@ -146,7 +146,7 @@ fn arrays_in_the_partial_results_of_a_failed_run_are_readable() {
         n => made(n),
     };
     everywhere(&cluster, |parallel| {
-        let error = parallel.batch_size(1).map(0..4u64, third_fails).unwrap_err();
+        let error = parallel.batch_size(1).run((0..4u64).map(delayed(third_fails))).unwrap_err();
         for (n, array) in (0..).zip(error.partial::<Shared<[u64]>>()) {
             assert!(
                 array.is_none_or(|array| *array == numbers(n)[..]),
@@ -165,7 +165,7 @@ fn array_writer_rejects_an_incomplete_last_row() {
         writer.finish().unwrap_err().to_string()
     };
     everywhere(&cluster, |parallel| {
-        let results = parallel.map([0u64], incomplete).unwrap();
+        let results = parallel.run([delayed(incomplete)(0u64)]).unwrap();
         assert!(
             results[0].contains("6 elements were written, which is not a whole number of rows"),
             "{results:?}"
@@ -187,7 +187,7 @@ fn array_writer_accepts_bytes_like_a_file() {
     };
     let expected: String = (0..300_000).map(|n| format!("line {n}\n")).collect();
     everywhere(&cluster, |parallel| {
-        let text = parallel.map([300_000u64], lines).unwrap().remove(0).unwrap();
+        let text = parallel.run([delayed(lines)(300_000u64)]).unwrap().remove(0).unwrap();
         assert!(std::str::from_utf8(&text).unwrap() == expected);
     });
     // The writer should also work outside a task.
@@ -214,7 +214,7 @@ fn task_that_opens_too_many_array_writers_gets_a_recoverable_error() {
         Ok((refused, written(seed)?))
     };
     let (refused, array) =
-        Parallel::new().on(&cluster).map([1u64], many).unwrap().remove(0).unwrap();
+        Parallel::new().on(&cluster).run([delayed(many)(1u64)]).unwrap().remove(0).unwrap();
     assert!(refused.contains("already writing 16 arrays"), "{refused}");
     assert!(*array == numbers(1)[..]);
 }

@@ -41,10 +41,11 @@ fn call_starts_while_the_source_blocks() {
         one_by_one(&counts, numbers).map(|n| note::delayed(n, &counts).cache_validation(|_| false))
     };
     assert_eq!(parallel.run(plain(0..4)).unwrap(), [1, 2, 3, 4]);
-    assert_eq!(parallel.reduce(plain(4..8), u64::max).unwrap(), Some(8));
+    let paths = one_by_one(&counts, 4..8).map(|_| counts.clone()).dist_bridge();
+    let tallies = paths.with_options(&parallel).map(|counts| tally(&counts));
+    assert_eq!(tallies.reduce_with(u64::max).unwrap(), Some(8));
     assert_eq!(parallel.run(validated(8..12)).unwrap(), [8, 9, 10, 11]);
     assert_eq!(parallel.run_iter(validated(12..16)).flatten().count(), 4);
-    assert_eq!(parallel.reduce(validated(16..20), u64::max).unwrap(), Some(19));
 }
 
 #[allhands::test]
@@ -107,7 +108,10 @@ fn fed_source_may_wait_for_the_response_to_its_last_call() {
     let expected = [2, 4, 8, 16, 32];
     assert_eq!(converse(&Parallel::new()), expected);
     assert_eq!(converse(&Parallel::new().n_jobs(1)), expected);
-    assert_eq!(Parallel::new().map([()], |()| converse(&Parallel::new())).unwrap(), [expected]);
+    assert_eq!(
+        Parallel::new().run([delayed(|| converse(&Parallel::new()))()]).unwrap(),
+        [expected]
+    );
 }
 
 #[allhands::test]

@@ -59,7 +59,7 @@ fn highs(cluster: Option<&Cluster>, counts: &Path) -> Result<Vec<Option<u32>>, F
     all.push(parallel.run_iter([call(2)]).next().unwrap()?);
     all.push(submit(cluster, call(3)).result()?);
     all.push(allhands::as_completed(&[submit(cluster, call(4))]).next().unwrap().1?);
-    all.extend(parallel.reduce([call(5)], |one, _| one)?);
+    all.extend(parallel.start([call(5)])?.wait()?);
     let passed_on = submit(cluster, high::delayed(submit(cluster, call(6)))).result()?;
     Ok(all.iter().map(|weather| weather.high).chain([passed_on]).collect())
 }
@@ -124,9 +124,8 @@ fn variables_and_named_files_are_in_the_key_also_of_the_calls_of_tasks() {
         std::fs::write(&path, text).unwrap();
         let parallel = Parallel::new().on(&cluster).env("PREFIX", prefix).files([&path]);
         let wanted = format!("{prefix}{text}");
-        assert_eq!(parallel.map([path.clone()], nested).unwrap(), [wanted.repeat(2)]);
+        assert_eq!(parallel.run([delayed(nested)(path.clone())]).unwrap(), [wanted.repeat(2)]);
         assert_eq!(parallel.run([setting::delayed(&path)]).unwrap(), [wanted.as_str()]);
-        assert_eq!(parallel.reduce([setting::delayed(&path)], |one, _| one).unwrap(), Some(wanted));
     }
 }
 

@@ -40,7 +40,10 @@ fn task_has_the_variables_and_the_directory_of_the_moment_of_its_call() {
     let long = "x".repeat(100_000);
     let mut submitted = Vec::new();
     let mut check = || {
-        assert_eq!(Parallel::new().map(0..3, found).unwrap(), [found(0), found(0), found(0)]);
+        assert_eq!(
+            Parallel::new().run((0..3).map(delayed(found))).unwrap(),
+            [found(0), found(0), found(0)]
+        );
         // This delayed call starts only after the program has changed the variable again. It should
         // still see the value from when it was submitted.
         let late = delayed(|_: u8| std::env::var_os("SOLVER"))(0).delay(Duration::from_millis(100));
@@ -90,7 +93,10 @@ fn hangs(n: u8) -> u8 {
 fn one_job_runs_on_the_cluster_if_the_thread_cannot_honour_an_option() {
     let one = || Parallel::new().n_jobs(1);
     let long = Duration::from_secs(600);
-    assert_eq!(one().retries(1).priority(1).map([0], process_id).unwrap(), [process::id()]);
+    assert_eq!(
+        one().retries(1).priority(1).run([delayed(process_id)(0)]).unwrap(),
+        [process::id()]
+    );
     for parallel in [
         one().timeout(long),
         one().deadline(long),
@@ -99,10 +105,14 @@ fn one_job_runs_on_the_cluster_if_the_thread_cannot_honour_an_option() {
         one().replicas(1),
         one().files(["Cargo.toml"]),
     ] {
-        assert_ne!(parallel.map([0], process_id).unwrap(), [process::id()], "{parallel:?}");
+        assert_ne!(
+            parallel.run([delayed(process_id)(0)]).unwrap(),
+            [process::id()],
+            "{parallel:?}"
+        );
     }
     let factor = |_: u8| std::env::var("FACTOR").unwrap();
-    assert_eq!(one().env("FACTOR", "7").map([0], factor).unwrap(), ["7"]);
+    assert_eq!(one().env("FACTOR", "7").run([delayed(factor)(0)]).unwrap(), ["7"]);
 }
 
 #[allhands::test]
@@ -145,7 +155,7 @@ fn error_has_the_message_and_the_line_of_a_panic_that_aborts() {
         assert!(mass > 0, "negative mass");
     };
     let cluster = Cluster::embedded().slots(1).start().unwrap();
-    let error = Parallel::new().on(&cluster).map([-1], weigh).unwrap_err().to_string();
+    let error = Parallel::new().on(&cluster).run([delayed(weigh)(-1)]).unwrap_err().to_string();
     assert!(
         error.contains("negative mass") && error.contains(&format!("state.rs:{LINE}:")),
         "{error}"

@@ -68,7 +68,7 @@ fn unreferenced_arrays_are_removed_from_the_store() {
     // Send ten large arguments. A store that never removed them would have ten files.
     for n in 0..10u64 {
         let length = |array: Vec<u64>| array.len();
-        assert_eq!(parallel.map([vec![n; 1 << 20]], length).unwrap(), [1 << 20]);
+        assert_eq!(parallel.run([vec![n; 1 << 20]].map(delayed(length))).unwrap(), [1 << 20]);
     }
     let temporary = std::env::temp_dir();
     let own = format!("allhands-{}-", std::process::id());

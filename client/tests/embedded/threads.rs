@@ -23,7 +23,9 @@ fn everywhere(n: u64) -> u64 {
     thread::scope(|scope| {
         let threads = [
             scope.spawn(|| (0..3).map(|_| double::call(n).unwrap()).sum::<u64>()),
-            scope.spawn(|| Parallel::new().map(0..40u64, move |_| 1u64).unwrap().iter().sum()),
+            scope.spawn(|| {
+                Parallel::new().run((0..40).map(delayed(move |_: u64| 1u64))).unwrap().iter().sum()
+            }),
             scope.spawn(|| {
                 let array = allhands::put(&[n, n]).unwrap();
                 let sum = delayed(|array: Shared<[u64]>| array.iter().sum::<u64>());
@@ -38,7 +40,7 @@ fn everywhere(n: u64) -> u64 {
 fn threads_of_a_task_call_and_put() {
     let expected: Vec<u64> = (0..6).map(|n| 10 * n + 40).collect();
     for slots in [1, 2] {
-        assert_eq!(on(slots).map(0..6, everywhere).unwrap(), expected);
+        assert_eq!(on(slots).run((0..6).map(delayed(everywhere))).unwrap(), expected);
     }
 }
 
@@ -76,13 +78,13 @@ fn in_a_pool(depth: u64) -> u64 {
 
 #[allhands::test]
 fn thread_of_a_pool_calls_for_one_task_after_the_other() {
-    assert_eq!(on(1).map([2; 8], in_a_pool).unwrap(), [2; 8]);
+    assert_eq!(on(1).run([2; 8].map(delayed(in_a_pool))).unwrap(), [2; 8]);
 }
 
 #[allhands::test]
 fn task_returns_the_array_that_its_thread_has_stored() {
     let store = |n: u64| thread::spawn(move || allhands::put(&[n]).unwrap()).join().unwrap();
-    assert_eq!(on(1).map([7], store).unwrap()[0][0], 7);
+    assert_eq!(on(1).run([delayed(store)(7)]).unwrap()[0][0], 7);
 }
 
 /// Runs at the same time as another task in this process, and makes calls from a spawned thread.
@@ -154,6 +156,8 @@ fn wait_of_a_thread_ends_with_its_task() {
 
 #[allhands::test]
 fn thread_of_a_nested_call_is_not_taken_for_that_of_its_waiting_parent() {
-    let parent = |calls: usize| Parallel::new().map(vec![1; calls], in_a_pool).unwrap();
-    assert_eq!(on(1).map([10], parent).unwrap(), [[1; 10]]);
+    let parent = |calls: usize| {
+        Parallel::new().run(vec![1; calls].into_iter().map(delayed(in_a_pool))).unwrap()
+    };
+    assert_eq!(on(1).run([delayed(parent)(10)]).unwrap(), [[1; 10]]);
 }

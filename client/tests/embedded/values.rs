@@ -32,13 +32,16 @@ fn arrive<T: Arg + Clone + PartialEq + Debug>(values: &[T]) {
     let cluster = Cluster::embedded().slots(2).cache(cache.path()).start().unwrap();
     let parallel = Parallel::new().on(&cluster);
     let all = || values.iter().cloned();
-    assert_eq!(parallel.map(all(), |value| value).unwrap(), values);
-    assert_eq!(parallel.clone().n_jobs(1).map(all(), |value| value).unwrap(), values);
-    let of_context = |all: &Vec<T>, at: usize| all[at].clone();
-    assert_eq!(parallel.map_with(values.to_vec(), 0..values.len(), of_context).unwrap(), values);
+    assert_eq!(parallel.run(all().map(delayed(|value: T| value))).unwrap(), values);
+    assert_eq!(
+        parallel.clone().n_jobs(1).run(all().map(delayed(|value: T| value))).unwrap(),
+        values
+    );
+    // One loop has them as captured values, as its tasks' results, and as operands of a reduction.
+    let captured = allhands::capture!([values] |at: usize| vec![values[at].clone()]);
     let join = |front: Vec<T>, back: Vec<T>| front.into_iter().chain(back).collect();
-    let joined = parallel.reduce(all().map(delayed(|value: T| vec![value])), join);
-    assert_eq!(joined.unwrap().unwrap(), values);
+    let places = (0..values.len()).into_dist_iter().with_options(&parallel);
+    assert_eq!(places.map(captured).reduce_with(join).unwrap().unwrap(), values);
     match parallel.try_run([delayed(Err::<(), Vec<T>>)(values.to_vec())]) {
         Err(TryError::Failed { error, .. }) => assert_eq!(error, values),
         other => panic!("{other:?}"),
@@ -334,6 +337,9 @@ struct Patch {
 fn options_survive_readers_that_were_written_for_json() {
     let sale = |count, note| Forgiving::Sale { count, nested: Some(None), note };
     arrive(&[sale(Some(5), 0), sale(None, 0)]);
-    assert_eq!(Parallel::new().map([sale(Some(5), 1)], |it| it).unwrap(), [sale(Some(5), 0)]);
+    assert_eq!(
+        Parallel::new().run([delayed(|it| it)(sale(Some(5), 1))]).unwrap(),
+        [sale(Some(5), 0)]
+    );
     arrive(&[None, Some(None), Some(Some(5))].map(|limit| Patch { limit }));
 }

@@ -1,15 +1,15 @@
 use allhands::prelude::*;
 
 fn references(numbers: Vec<u64>) {
-    let _ = Parallel::new().map(numbers.iter(), |n| n + 1);
+    let _ = numbers.iter().dist_bridge();
 }
 
 fn lines(text: String) {
-    let _ = Parallel::new().map(text.lines(), |line| line.len());
+    let _ = text.lines().dist_bridge();
 }
 
-fn context(table: Vec<u64>) {
-    let _ = Parallel::new().map_with(&table, 0..3usize, |table, at| table[at]);
+fn argument(table: Vec<u64>) {
+    let _ = delayed(|table: &Vec<u64>| table[0])(&table);
 }
 
 fn changed(mut numbers: Vec<u64>) {

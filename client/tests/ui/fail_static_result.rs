@@ -1,7 +1,7 @@
 use allhands::prelude::*;
 
 fn plain() {
-    let _ = Parallel::new().map(0..3, |n| if n == 0 { "zero" } else { "more" });
+    let _ = delayed(|n: u8| if n == 0 { "zero" } else { "more" })(0);
 }
 
 fn checked(n: u64) -> Result<u64, &'static str> {

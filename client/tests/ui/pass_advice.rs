@@ -148,12 +148,7 @@ fn main() -> allhands::Result<()> {
         9
     );
 
-    let factor = 3u64;
-    assert_eq!(parallel.map_with(factor, [2u64], |factor, n| factor * n)?, [6]);
-    assert_eq!(parallel.with(&model()).map([2.0], |model, n| model.weight * n)?, [2.0]);
-    assert_eq!(
-        parallel.map(allhands::borrowed("a bc".split(' ')), |word| String::from(word))?,
-        ["a", "bc"]
-    );
+    let words = borrowed("a bc".split(' ')).delayed(|word| String::from(word));
+    assert_eq!(parallel.run(words)?, ["a", "bc"]);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The context that all tasks of a batch share (`map_with`), as seen by the task on this thread.
+//! The context that all tasks of a batch share, as seen by the task on this thread.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -82,7 +82,7 @@ pub enum FromClient {
         call_sequence: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
-        /// The encoded context of `map_with`; empty if there is none.
+        /// The encoded context that all tasks share; empty if there is none.
         context: Bulk,
         /// Number of tasks in `segment`.
         tasks: u32,

@@ -131,7 +131,7 @@ pub struct BatchData {
     pub recurs: Option<FunctionName>,
     /// Whether a task may run again. If so, outcomes may be buffered and sent together.
     pub idempotent: bool,
-    /// The context of `map_with`; empty when there is none.
+    /// The context that all tasks share; empty when there is none.
     pub context: Bulk,
     /// Whether other tasks may depend on these. If so, an outcome without a value includes the text
     /// of its call.
@@ -246,7 +246,7 @@ pub struct SubmittedBatch {
     pub call_number: u32,
     /// The batch's functions, policy and environment.
     pub spec: BatchSpec,
-    /// The context of `map_with`; empty if there is none.
+    /// The context that all tasks share; empty if there is none.
     pub context: Bulk,
     pub tasks: u32,
     /// The argument segment.

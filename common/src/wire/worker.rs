@@ -169,7 +169,7 @@ pub struct ChildCall {
     pub call_number: u32,
     /// The batch's functions, policy and environment.
     pub spec: Arc<BatchSpec>,
-    /// The context of `map_with`; empty if there is none.
+    /// The context that all tasks share; empty if there is none.
     pub context: Bulk,
     pub tasks: u32,
     /// The argument segment.
@@ -625,7 +625,7 @@ pub struct WorkerBatch {
     pub program: Program,
     /// The batch's functions, policy and environment.
     pub spec: Arc<BatchSpec>,
-    /// The context of `map_with`; empty when there is none.
+    /// The context that all tasks share; empty when there is none.
     pub context: Bulk,
     /// Whether other tasks may depend on these. If so, an outcome without a value includes the text
     /// of its call.

@@ -71,7 +71,7 @@ pub enum Command {
         call_number: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
-        /// The value that `map_with` passes to every task. Empty if there is none.
+        /// The context that all tasks share. Empty if there is none.
         context: Bulk,
         /// The initial number of tasks.
         tasks: u32,

@@ -43,7 +43,7 @@ pub(crate) fn be_reporter(directory: &str) {
     println!("own {:?}", parallel.run([delayed(variable)("OWN".into())]).unwrap());
     let names = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"].map(String::from);
     println!("{:?}", parallel.run(names.map(delayed(variable))).unwrap());
-    println!("{:?}", parallel.map([12_000], |n: u64| depth(n, &[0; 1024])).unwrap());
+    println!("{:?}", parallel.run([delayed(|n: u64| depth(n, &[0; 1024]))(12_000)]).unwrap());
     let with_gpu = delayed(variable)("CUDA_VISIBLE_DEVICES".into());
     let with_gpu = with_gpu.resources(Resources::cpus(1).with("gpu", 1));
     println!("gpu {:?}", cluster.submit(with_gpu).unwrap().result().unwrap());
@@ -97,7 +97,7 @@ static TABLE: OnceLock<String> = OnceLock::new();
 fn found(depth: u8) -> (Vec<OsString>, usize) {
     match depth {
         0 => (std::env::args_os().collect(), TABLE.get().map_or(0, String::len)),
-        _ => Parallel::new().map([depth - 1; 4], found).unwrap().remove(3),
+        _ => Parallel::new().run([depth - 1; 4].map(delayed(found))).unwrap().remove(3),
     }
 }
 
@@ -107,11 +107,11 @@ pub(crate) fn be_comparer() {
     for length in [10, 5 << 20] {
         let set = |table: String| TABLE.set(table).unwrap();
         let parallel = Parallel::new().initializer(set, ("x".repeat(length),));
-        let all = parallel.map([2, 0], found).unwrap();
+        let all = parallel.run([2, 0].map(delayed(found))).unwrap();
         assert!(all.iter().all(|one| *one == (words.clone(), length)));
     }
     Parallel::new()
-        .map([()], |()| Parallel::new().resume("inner").map([0], found).is_ok())
+        .run([delayed(|| Parallel::new().resume("inner").run([delayed(found)(0)]).is_ok())()])
         .unwrap();
 }
 

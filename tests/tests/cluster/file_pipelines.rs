@@ -91,7 +91,7 @@ fn stages() {
         fs::remove_file(other).unwrap();
         one
     };
-    let all = Parallel::new().reduce((0..20).map(delayed(leaf)), merge).unwrap().unwrap();
+    let all = (0..20).into_dist_iter().map(leaf).reduce_with(merge).unwrap().unwrap();
     assert_eq!((read(&all).len(), fs::exists("part16").unwrap()), (20, false));
 }
 
@@ -116,9 +116,11 @@ fn callers() {
             let forwarded = delayed(write_and_forward)(bytes).submit().unwrap().flatten();
             let seen = read_after::delayed(vec![forwarded], "last".to_owned()).submit().unwrap();
             assert_eq!(seen.result().unwrap(), "1");
-            Parallel::new().map([bytes; 3], |bytes| assert!(has_files(bytes, 2))).unwrap();
+            Parallel::new()
+                .run([bytes; 3].map(delayed(|bytes| assert!(has_files(bytes, 2)))))
+                .unwrap();
         };
-        Parallel::new().map([bytes], follow).unwrap();
+        Parallel::new().run([delayed(follow)(bytes)]).unwrap();
         assert!(has_files(bytes, 2));
     }
     let forwarded = delayed(write_and_forward)(1).submit().unwrap().flatten();
@@ -126,13 +128,13 @@ fn callers() {
     // Reading the middle stage's result after the last stage's should not bring back older files.
     assert_eq!((forwarded.result().unwrap(), &*read("last")), (2, "2"));
 
-    let rewrite = |()| {
+    let rewrite = || {
         ["old", "new"].map(|text| {
             fs::write("note", text).unwrap();
             read_once::delayed("note".to_owned()).submit().unwrap().result().unwrap()
         })
     };
-    assert_eq!(Parallel::new().map([()], rewrite).unwrap(), [["old", "new"]]);
+    assert_eq!(Parallel::new().run([delayed(rewrite)()]).unwrap(), [["old", "new"]]);
 }
 
 pub(crate) fn calls_see_the_files_of_their_caller() {

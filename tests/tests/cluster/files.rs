@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -70,12 +70,12 @@ fn writer() {
     assert!(is_saved(10, 10) && is_saved(21, 1 << 20));
 
     let mark = Path::new(&std::env::var("ALLHANDS_CLUSTER").unwrap()).join("mark");
-    saving().retries(1).map([mark], |mark| stumble(&mark)).unwrap();
+    saving().retries(1).run([delayed(|mark: PathBuf| stumble(&mark))(mark)]).unwrap();
     assert!(!Path::new("out/first").exists() && Path::new("out/second").exists());
 
     fs::write("log", "old").unwrap();
-    let append = |()| fs::write("log", fs::read_to_string("log").unwrap() + " new").unwrap();
-    Parallel::new().files(["log"]).outputs(["log"]).map([()], append).unwrap();
+    let append = || fs::write("log", fs::read_to_string("log").unwrap() + " new").unwrap();
+    Parallel::new().files(["log"]).outputs(["log"]).run([delayed(append)()]).unwrap();
     assert_eq!(fs::read_to_string("log").unwrap(), "old new");
 }
 
@@ -91,26 +91,27 @@ fn quarreller() {
     fs::create_dir("out").unwrap();
     fs::write("out/total", "mine").unwrap();
     let same = |_: u8| fs::write("out/same", "equal").unwrap();
-    saving().map(0..4, same).unwrap();
+    saving().run((0..4).map(delayed(same))).unwrap();
     let write = |n: u8| fs::write("out/total", [n]).unwrap();
-    let error = saving().map(0..4, write).unwrap_err().to_string();
+    let error = saving().run((0..4).map(delayed(write))).unwrap_err().to_string();
     assert!(error.contains("different contents") && error.contains("out/total"), "{error}");
     assert!(error.contains("--restore"), "{error}");
     assert!(matches!(fs::read("out/total").unwrap()[..], [0..4]));
 
-    let link = |()| std::os::unix::fs::symlink("../secret", "out/link").unwrap();
-    let error = saving().map([()], link).unwrap_err().to_string();
+    let link = || std::os::unix::fs::symlink("../secret", "out/link").unwrap();
+    let error = saving().run([delayed(link)()]).unwrap_err().to_string();
     assert!(error.contains("out/link"), "{error}");
     assert!(fs::symlink_metadata("out/link").is_err());
 
     fs::write("table", "named").unwrap();
-    let spoil = |()| {
+    let spoil = || {
         let found = fs::read_to_string("table").unwrap();
         _ = fs::write("table", "spoiled");
         found
     };
     for run in ["first", "second"] {
-        let found = Parallel::new().files(["table"]).env("RUN", run).map([()], spoil).unwrap();
+        let found =
+            Parallel::new().files(["table"]).env("RUN", run).run([delayed(spoil)()]).unwrap();
         assert_eq!(found, ["named"]);
     }
 }
@@ -128,7 +129,11 @@ fn unchanged() {
         save(n, 3).unwrap();
         (fs::read_to_string("input").ok(), std::env::var("MODE").ok())
     };
-    println!("{:?} {}", Parallel::new().map(0..6, convert).unwrap()[0], is_saved(5, 3));
+    println!(
+        "{:?} {}",
+        Parallel::new().run((0..6).map(delayed(convert))).unwrap()[0],
+        is_saved(5, 3)
+    );
 }
 
 pub(crate) fn program_is_told_what_to_name_and_the_shell_can_name_it() {
@@ -156,11 +161,11 @@ pub(crate) fn program_is_told_what_to_name_and_the_shell_can_name_it() {
 fn absolute() {
     fs::write("input", "text").unwrap();
     let here = std::env::current_dir().unwrap();
-    let inspect = |here: std::path::PathBuf| {
+    let inspect = |here: PathBuf| {
         let is_there = std::env::current_dir().unwrap() == here;
         (is_there, here.join("input").exists(), Path::new("/etc/passwd").exists())
     };
-    println!("{:?}", Parallel::new().files(["input"]).map([here], inspect).unwrap()[0]);
+    println!("{:?}", Parallel::new().files(["input"]).run([delayed(inspect)(here)]).unwrap()[0]);
 }
 
 pub(crate) fn files_have_the_paths_of_the_program_unless_the_worker_relocates() {
@@ -173,7 +178,7 @@ pub(crate) fn files_have_the_paths_of_the_program_unless_the_worker_relocates() 
 fn cleaner() {
     for _ in 0..3 {
         fs::create_dir_all("out").unwrap();
-        saving().map([()], |()| fs::create_dir("out/run").unwrap()).unwrap();
+        saving().run([delayed(|| fs::create_dir("out/run").unwrap())()]).unwrap();
         fs::remove_dir("out/run").unwrap();
     }
 }
@@ -190,7 +195,7 @@ fn save_and_forward(n: u8) -> Result<Execution<u128>, Failure> {
 
 fn forwarder() {
     let follow = |n: u8| delayed(save_and_forward)(n).submit().unwrap().flatten().result().unwrap();
-    saving().map([1], follow).unwrap();
+    saving().run([delayed(follow)(1)]).unwrap();
     assert!(is_saved(2, 1));
 }
 
@@ -207,8 +212,8 @@ fn tuner() {
     unsafe {
         std::env::set_var("TOLERANCE", std::env::var("WANTED").unwrap());
     }
-    let read = |()| (std::env::var("TOLERANCE").unwrap(), std::process::id());
-    println!("{:?}", Parallel::new().resume("tuning").map([()], read).unwrap()[0]);
+    let read = || (std::env::var("TOLERANCE").unwrap(), std::process::id());
+    println!("{:?}", Parallel::new().resume("tuning").run([delayed(read)()]).unwrap()[0]);
 }
 
 pub(crate) fn named_run_is_not_resumed_with_other_variables_of_the_program() {

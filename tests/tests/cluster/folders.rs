@@ -119,8 +119,11 @@ fn scrambler() {
         let work =
             |seed| (describe(".".as_ref()), scramble(".".as_ref(), seed), describe(".".as_ref()));
         // In every third round the program changes the files itself, instead of a task.
-        let got =
-            if seed % 3 == 0 { work(seed) } else { sharing().map([seed], work).unwrap().remove(0) };
+        let got = if seed % 3 == 0 {
+            work(seed)
+        } else {
+            sharing().run([delayed(work)(seed)]).unwrap().remove(0)
+        };
         assert_eq!(got, expected, "the operations of seed {seed} should behave as on a local disk");
         assert_eq!(
             describe(".".as_ref()),
@@ -174,7 +177,7 @@ fn sampler() {
         fs::write(n.to_string(), noise(n, 1 << 20)).unwrap();
     }
     fs::write("large", noise(20, 40 << 20)).unwrap();
-    let sample = |()| {
+    let sample = || {
         let mut piece = vec![0; 1000];
         // Open the file for writing, as a database does even for a query.
         let large = File::options().read(true).write(true).open("large").unwrap();
@@ -182,7 +185,7 @@ fn sampler() {
         (fs::read("7").unwrap() == noise(7, 1 << 20), fs::metadata("8").unwrap().nlink(), piece)
     };
     let piece = noise(20, 31 << 20)[30 << 20..][..1000].to_vec();
-    assert_eq!(sharing().map([()], sample).unwrap(), [(true, 1, piece)]);
+    assert_eq!(sharing().run([delayed(sample)()]).unwrap(), [(true, 1, piece)]);
 }
 
 pub(crate) fn only_what_tasks_read_travels() {
@@ -239,7 +242,7 @@ fn patcher() {
         found
     };
     for (at, has_reader) in [(5_000_000, false), (7, true)] {
-        assert_eq!(sharing().map([(at, has_reader)], patch).unwrap(), [*b"patch"]);
+        assert_eq!(sharing().run([delayed(patch)((at, has_reader))]).unwrap(), [*b"patch"]);
         expected[at as usize..][..5].copy_from_slice(b"patch");
         assert!(fs::read("large").unwrap() == expected);
     }
@@ -256,7 +259,7 @@ fn resumer() {
         std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos()
     };
     for stage in ["first", "second"] {
-        println!("{:?}", sharing().resume(stage).map([stage.to_owned()], save).unwrap());
+        println!("{:?}", sharing().resume(stage).run([delayed(save)(stage.to_owned())]).unwrap());
     }
 }
 
@@ -286,7 +289,7 @@ fn stalled() {
         fs::write(reading, std::process::id().to_string()).unwrap();
         fs::read("input").is_ok()
     };
-    sharing().map([(std::process::id() as i32, mark("reading"))], stall).unwrap();
+    sharing().run([delayed(stall)((std::process::id() as i32, mark("reading")))]).unwrap();
 }
 
 pub(crate) fn killed_worker_leaves_no_mount_and_no_waiting_process() {
@@ -313,17 +316,17 @@ pub(crate) fn killed_worker_leaves_no_mount_and_no_waiting_process() {
 const RENEWED_FILES: usize = 1000;
 
 fn renewer() {
-    let renew = |()| {
+    let renew = || {
         for n in 0..RENEWED_FILES {
             fs::rename(n.to_string(), format!("old-{n}")).unwrap();
             fs::write(n.to_string(), "task").unwrap();
         }
     };
-    sharing().map([()], renew).unwrap();
+    sharing().run([delayed(renew)()]).unwrap();
 }
 
 fn idler() {
-    Parallel::new().map([()], drop).unwrap();
+    Parallel::new().run([delayed(|| ())()]).unwrap();
 }
 
 /// The task's files should all arrive, whether or not the signal interrupts their arrival.

@@ -21,11 +21,11 @@ fn loaded(name: &str) -> Vec<u8> {
 
 /// Prints the version of the library in a task of a named run, and when that task has run.
 fn linked() {
-    let version = |()| {
+    let version = || {
         let time = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos();
         format!("{} {time}", loaded(NAMES[1]).last().unwrap())
     };
-    print!("{}", Parallel::new().resume("linked").map([()], version).unwrap()[0]);
+    print!("{}", Parallel::new().resume("linked").run([delayed(version)()]).unwrap()[0]);
 }
 
 /// The libraries count as part of the build, so a named run is not resumed once one has changed.

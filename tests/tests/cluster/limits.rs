@@ -42,7 +42,7 @@ pub(crate) fn tasks_use_the_working_directory_of_the_program() {
     let dev = cluster();
     let cluster = connect(&dev);
     let directory = |_: u8| std::env::current_dir().unwrap();
-    let found = Parallel::new().on(&cluster).map([0], directory).unwrap();
+    let found = Parallel::new().on(&cluster).run([delayed(directory)(0)]).unwrap();
     assert_eq!(found, [std::env::current_dir().unwrap()]);
     let submitted = cluster.submit(delayed(directory)(0)).unwrap();
     assert_eq!(submitted.result().unwrap(), found[0]);

@@ -76,5 +76,5 @@ pub(crate) fn program_over_the_limit_is_notified_and_admitted_later() {
         "the refusal should be retryable and name the limit: {refused:?}"
     );
     drop(first);
-    assert_eq!(Parallel::new().on(&connect(&dev)).map([-1], i64::abs).unwrap(), [1]);
+    assert_eq!(Parallel::new().on(&connect(&dev)).run([delayed(i64::abs)(-1)]).unwrap(), [1]);
 }

@@ -52,7 +52,7 @@ fn seeker() {
     for file in ["config", "threaded", "listed/a", "partly/a", "partly/b", "out/log", "passed"] {
         fs::write(file, "mine").unwrap();
     }
-    let seek = |()| {
+    let seek = || {
         assert!(fs::read("config").is_err());
         fs::create_dir_all("out").unwrap();
         std::thread::spawn(|| assert!(!fs::exists("threaded").unwrap())).join().unwrap();
@@ -63,7 +63,7 @@ fn seeker() {
         assert!(fs::write("frames/1", "").is_err());
         assert!(std::env::var("DRY_RUN").is_err());
     };
-    Parallel::new().files(["partly/a"]).outputs(["out"]).map([()], seek).unwrap();
+    Parallel::new().files(["partly/a"]).outputs(["out"]).run([delayed(seek)()]).unwrap();
 }
 
 /// A program whose tasks miss only things that the program lacks too.
@@ -82,13 +82,15 @@ fn content() {
         fs::write(format!("out/deep/{n}"), [n]).unwrap();
     };
     for _ in 0..2 {
-        Parallel::new().files(["data"]).outputs(["out"]).map(0..20, work).unwrap();
+        Parallel::new().files(["data"]).outputs(["out"]).run((0..20).map(delayed(work))).unwrap();
     }
 }
 
 fn starter() {
     fs::write("notes", "mine").unwrap();
-    Parallel::new().map(0..4, |_| _ = Command::new("true").status().unwrap()).unwrap();
+    Parallel::new()
+        .run((0..4).map(delayed(|_| _ = Command::new("true").status().unwrap())))
+        .unwrap();
 }
 
 pub(crate) fn program_is_told_of_each_file_that_tasks_miss_and_of_no_other() {
@@ -129,7 +131,11 @@ fn latecomer() {
         fs::write("left", "").unwrap();
     };
     let marks = [None, std::env::var_os("MARK").map(PathBuf::from)];
-    Parallel::new().outputs(["out"]).batch_size(1).map(marks, work).unwrap();
+    Parallel::new()
+        .outputs(["out"])
+        .batch_size(1)
+        .run(marks.into_iter().map(delayed(work)))
+        .unwrap();
 }
 
 pub(crate) fn program_is_told_of_the_files_of_a_task_that_ends_during_an_election() {
@@ -189,7 +195,7 @@ fn prober() {
     let probe = |n: u32| {
         ["named", "nowhere", "overrides"].map(|it| fs::exists(format!("{it}/{n}")).unwrap())
     };
-    Parallel::new().files(["named"]).map(0..6000, probe).unwrap();
+    Parallel::new().files(["named"]).run((0..6000).map(delayed(probe))).unwrap();
 }
 
 pub(crate) fn program_is_told_of_a_file_that_tasks_miss_after_thousands_of_others() {
@@ -204,7 +210,14 @@ fn reader() {
     }
     let read = |name: String| fs::read_to_string(name).unwrap();
     let names = std::env::var("NAMES").unwrap().split(' ').map(String::from).collect::<Vec<_>>();
-    print!("{}", Parallel::new().files(["input"]).map(names, read).unwrap().join(" "));
+    print!(
+        "{}",
+        Parallel::new()
+            .files(["input"])
+            .run(names.into_iter().map(delayed(read)))
+            .unwrap()
+            .join(" ")
+    );
 }
 
 /// A worker has such files if somebody once copied the project to it.
@@ -244,7 +257,7 @@ fn loader() {
         unsafe { dlsym(library, c"solve".as_ptr()) }.map(|solve| solve())
     };
     let name = std::ffi::CString::new(std::env::var("NAME").unwrap()).unwrap();
-    print!("{:?}", Parallel::new().map([name], solve).unwrap()[0]);
+    print!("{:?}", Parallel::new().run([delayed(solve)(name)]).unwrap()[0]);
 }
 
 pub(crate) fn program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_that() {

@@ -51,12 +51,12 @@ fn sweeper() {
     let here = std::env::current_dir().unwrap();
     let name = here.file_name().unwrap().to_str().unwrap();
     let save = |n: u8| fs::write(format!("result{n}"), [n]).unwrap();
-    Parallel::new().resume(name).map(0..2, save).unwrap();
+    Parallel::new().resume(name).run((0..2).map(delayed(save))).unwrap();
 }
 
 fn peeker() {
-    let read = |()| ["input", "train.log", "ckpt/a", "ckpt/sub/b"].map(|it| fs::read(it).is_ok());
-    println!("{:?}", Parallel::new().map([()], read).unwrap()[0]);
+    let read = || ["input", "train.log", "ckpt/a", "ckpt/sub/b"].map(|it| fs::read(it).is_ok());
+    println!("{:?}", Parallel::new().run([delayed(read)()]).unwrap()[0]);
 }
 
 /// Its task writes the file that the variable `TARGET` names.
@@ -65,12 +65,12 @@ fn scribbler() {
         fs::create_dir_all(Path::new(&path).parent().unwrap()).unwrap();
         fs::write(path, "task").unwrap();
     };
-    println!("{}", Parallel::new().map([std::env::var("TARGET").unwrap()], save).is_ok());
+    println!("{}", Parallel::new().run([delayed(save)(std::env::var("TARGET").unwrap())]).is_ok());
 }
 
 fn stroller() {
     std::env::set_current_dir("data").unwrap();
-    Parallel::new().map([()], |()| assert!(fs::read("a").is_err())).unwrap();
+    Parallel::new().run([delayed(|| assert!(fs::read("a").is_err()))()]).unwrap();
 }
 
 pub(crate) fn tasks_see_only_the_checkpoints_that_files_or_outputs_name() {

@@ -34,8 +34,8 @@ fn rows() {
             println!("{}", "x".repeat(LONG_LINE_BYTES));
         }
     };
-    Parallel::new().map(0..TASKS, print).unwrap();
-    Parallel::new().map([()], |()| print_in_c()).unwrap();
+    Parallel::new().run((0..TASKS).map(delayed(print))).unwrap();
+    Parallel::new().run([delayed(print_in_c)()]).unwrap();
     println!("end");
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn million_lines_of_four_workers_arrive() {
 }
 
 fn few() {
-    Parallel::new().map(0..10, |row: u8| println!("{row}")).unwrap();
+    Parallel::new().run((0..10).map(delayed(|row: u8| println!("{row}")))).unwrap();
 }
 
 pub(crate) fn program_says_once_that_its_output_takes_no_more() {

@@ -128,7 +128,10 @@ pub(crate) fn cluster_is_restored_from_a_backup() {
     eventually("both workers are ready", || (dev.workers_ready() == 2).then_some(()));
     let squares: Vec<u64> = (0..10).map(square).collect();
     assert_eq!(results(&dev, kept_before), squares);
-    assert_eq!(Parallel::new().on(&connect(&dev)).map(0..10, square).unwrap(), squares);
+    assert_eq!(
+        Parallel::new().on(&connect(&dev)).run((0..10).map(delayed(square))).unwrap(),
+        squares
+    );
     let (_added, at) = Newcomers::new(&dev).start(4);
     member(&dev, ["add", &at]);
 }

@@ -90,7 +90,7 @@ pub(crate) fn returned_arrays_are_read_from_workers() {
     }
     let lines = |text: Shared<[u8]>| text.iter().filter(|byte| **byte == b'\n').count();
     let text = writer.finish().unwrap();
-    assert_eq!(Parallel::new().on(&cluster).map([text], lines).unwrap(), [100_000]);
+    assert_eq!(Parallel::new().on(&cluster).run([delayed(lines)(text)]).unwrap(), [100_000]);
 }
 
 /// Handles keep their arrays alive long after the call has ended, under any leader. Without

@@ -47,7 +47,7 @@ pub(crate) fn be_far(dir: &str) {
     File::create(dir.join("halfway")).unwrap();
     wait_for(dir.join("broken"));
     arrays_travel(&cluster, 1);
-    Parallel::new().on(&cluster).resume("far").map([2 << 20], |n| "x".repeat(n)).unwrap();
+    Parallel::new().on(&cluster).resume("far").run([delayed(|n| "x".repeat(n))(2 << 20)]).unwrap();
 }
 
 const NO_NETWORK: &[&str] = &["--map-current-user", "--net"];

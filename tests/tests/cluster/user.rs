@@ -66,7 +66,7 @@ pub(crate) fn tasks_have_a_name_a_home_and_the_variables_of_the_operator() {
             let script = "touch ~/file && echo $USER $(id -un) $SITE $ROLE $SECRET";
             let run = |script: String| output(Command::new("sh").args(["-c", &script]));
             let bob = connect_to(crate::owners::join(dev, "bob"));
-            let said = Parallel::new().on(&bob).map([script.to_owned()], run).unwrap();
+            let said = Parallel::new().on(&bob).run([delayed(run)(script.to_owned())]).unwrap();
             assert_eq!(said[0].trim(), format!("{name} {name} north reader"));
         });
     }
@@ -85,11 +85,11 @@ pub(crate) fn workers_get_the_current_content_of_declared_files_on_each_run() {
             .map(|name| Path::new(directory.path().file_name().unwrap()).join(name));
         std::fs::write(&other, "").unwrap();
         let parallel = Parallel::new().on(&connect(dev)).files([&table]);
-        let error = parallel.map([table.clone()], read).unwrap_err();
+        let error = parallel.run([delayed(read)(table.clone())]).unwrap_err();
         assert!(format!("{error:?}").contains("/table: No such file"), "{error:?}");
         for text in ["first", "again"] {
             std::fs::write(&table, text).unwrap();
-            let found = parallel.map([table.clone(), other.clone()], read).unwrap();
+            let found = parallel.run([table.clone(), other.clone()].map(delayed(read))).unwrap();
             assert_eq!(found, [Some(text.to_owned()), None]);
         }
     });
@@ -127,9 +127,14 @@ pub(crate) fn tasks_of_one_identity_cannot_read_those_of_another() {
         let bob = connect_to(crate::owners::join(dev, "bob"));
         let array = ann.put(&[7u8; 1 << 16][..]).unwrap();
         let parallel = Parallel::new().on(&ann).files([&table]).env("SECRET", "secret");
-        let places =
-            parallel.map([(array, table.canonicalize().unwrap())], places).unwrap().concat();
-        let denied = Parallel::new().on(&bob).map(places.clone(), is_denied).unwrap();
+        let places = parallel
+            .run([delayed(places)((array, table.canonicalize().unwrap()))])
+            .unwrap()
+            .concat();
+        let denied = Parallel::new()
+            .on(&bob)
+            .run(places.clone().into_iter().map(delayed(is_denied)))
+            .unwrap();
         assert_eq!(denied, vec![true; places.len()], "{places:?}");
     });
 }

@@ -22,7 +22,7 @@ pub struct CallBatch {
     /// afterwards the number that `submit` returned for that batch.
     pub call_number: Option<u32>,
     pub spec: BatchSpec,
-    /// The context of `map_with`, or empty.
+    /// The context that all tasks share, or empty.
     pub context: Bytes,
     pub arguments: CallSegment,
     /// Arrays that the arguments and the context refer to.

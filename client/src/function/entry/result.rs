@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use super::{CallStatus, Entry};
 use crate::function::registry::state_of;
-use crate::payload::released::shape::{self, Shape};
+use crate::payload::shape::{self, Shape};
 use crate::payload::{
     Codec, Echo, EncodeFn, call_status_of, decodes_losslessly, echo, encoder, error_text,
     register_echo,

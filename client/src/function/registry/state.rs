@@ -15,7 +15,7 @@ use allhands_os::sync::RwLock;
 use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, Task, find_task};
 use crate::payload::Codec;
-use crate::payload::released::shape::Shape;
+use crate::payload::shape::Shape;
 
 /// This process's state for one function.
 #[derive(Debug)]

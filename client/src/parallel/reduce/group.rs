@@ -23,7 +23,7 @@ pub(super) struct Group<'a, R> {
 impl<R: Arg> Group<'_, R> {
     /// Whether this group must be kept for as long as `result`, which was made from it. The session
     /// then keeps the same data for a rerun, so its limit on memory applies.
-    pub(super) fn is_needed_for<A: Arg>(&self, result: &Operand<A>) -> bool {
+    pub(super) fn is_needed_for(&self, result: &Operand<R>) -> bool {
         result.stored().is_some_and(remote::has_lineage)
             && self.operands.iter().any(|operand| operand.stored().is_some())
     }

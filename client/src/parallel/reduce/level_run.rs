@@ -9,16 +9,15 @@ use allhands_common::segment::DONE;
 use allhands_session::blobs::SessionBlobs;
 use bytes::Bytes;
 
-use super::merged::{ForwardFn, MergeableCalls};
 use super::operand::{Long, Operand};
 use super::tree::FAN_IN;
 use crate::cluster::Cluster;
-use crate::error::{Error, Result, RunError, RunFailure};
+use crate::error::{Result, RunError};
 use crate::function::call::CallSource;
+use crate::parallel::Options;
 use crate::parallel::intake::CallReader;
 use crate::parallel::iter::ClusterEngine;
-use crate::parallel::run::{MapContext, Run, RunConfig};
-use crate::parallel::{Options, run_error};
+use crate::parallel::run::{BatchContext, Run, RunConfig};
 use crate::payload::handle::may_contain_handle;
 use crate::payload::{DecodeFn, Decoder};
 use crate::progress::ProgressDisplay;
@@ -34,12 +33,10 @@ const DECODED_BYTES_MAX: usize = 256;
 /// The running calls of one level of the reduction tree. Each result is read as a value or, if
 /// large, as a handle.
 pub(super) struct LevelRun {
-    /// This is `None` after `fail` has ended or detached the run.
+    /// This is `None` after `fail` has ended the run.
     engine: Option<ClusterEngine>,
     calls: CallReader,
-    mergeable_calls: MergeableCalls,
     display: Option<ProgressDisplay>,
-    failure_limit: Option<u32>,
 }
 
 /// A result that was not decoded.
@@ -55,18 +52,15 @@ type ResultInfo = (usize, Option<Undecoded>, usize);
 impl LevelRun {
     pub(super) fn open(
         options: &Options,
-        map_context: MapContext,
-        failure_limit: Option<u32>,
+        batch_context: BatchContext,
         source: &mut dyn CallSource,
-        forward: ForwardFn,
     ) -> Result<Self> {
-        let plan = RunConfig { options, failure_limit: None, err_is_failure: false, map_context };
+        let plan = RunConfig { options, failure_limit: None, err_is_failure: false, batch_context };
         let cluster = ClusterEngine::open(plan, false)?;
         let calls = CallReader::new(source, false);
         cluster.run.outcomes.run.inbox.set_defer_large_results(true);
         let display = options.progress_display(calls.remaining(source));
-        let mergeable_calls = MergeableCalls::new(forward, &cluster.run.outcomes.run, options);
-        Ok(Self { engine: Some(cluster), calls, mergeable_calls, display, failure_limit })
+        Ok(Self { engine: Some(cluster), calls, display })
     }
 
     /// The cluster of the calls. `None` in a task.
@@ -92,16 +86,13 @@ impl LevelRun {
         }))
     }
 
-    /// Gives the next result to `decode`, unless it is large. After a failure, reading continues
-    /// until the limit of failures is reached.
+    /// Gives the next result to `decode`, unless it is large.
     fn read_next(
         &mut self,
         source: &mut dyn CallSource,
         decode: DecodeFn<'_>,
     ) -> Result<Option<ResultInfo>> {
         let Some(cluster) = &mut self.engine else { return Ok(None) };
-        let mut first = None;
-        let mut failures = 0;
         loop {
             let mut large = None;
             let mut encoded = None;
@@ -128,7 +119,6 @@ impl LevelRun {
                     decode(codec, bytes)
                 })
             };
-            let source = &mut (&mut self.mergeable_calls, &mut *source);
             let next = cluster.try_advance(&mut self.calls, source, read);
             if let (Poll::Ready(Some((index, _))), Some(display)) = (&next, &self.display) {
                 display.note_outcome(*index);
@@ -139,60 +129,25 @@ impl LevelRun {
                     let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
                     cluster.run.wait(cluster.run.until_growth_check(timeout));
                 }
-                Poll::Ready(Some((_, Ok(())))) if first.is_some() => {}
                 Poll::Ready(Some((index, Ok(())))) => {
                     let large = large.transpose()?;
                     let weight =
                         large.as_ref().map_or(weight, |it| it.bytes.len() / STORED_WEIGHT_DIVISOR);
                     return Ok(Some((index, large.map(Undecoded::Long).or(encoded), weight)));
                 }
-                Poll::Ready(Some((_, Err(error)))) => {
-                    failures += 1;
-                    let is_over = cluster.run.outcomes.run.cluster_error().is_some();
-                    let first = first.get_or_insert(error).clone();
-                    if is_over || self.failure_limit.is_some_and(|most| failures >= most.into()) {
-                        let many = RunFailure::TooManyFailures { failures, first: first.clone() };
-                        let is_one = is_over || failures == 1;
-                        return Err(
-                            if is_one { RunError::from(first) } else { run_error(many) }.into()
-                        );
-                    }
-                }
+                Poll::Ready(Some((_, Err(error)))) => return Err(RunError::from(error).into()),
                 Poll::Ready(None) => {
                     cluster.run.outcomes.run.finish_progress(self.display.take());
-                    let error =
-                        first.map(Error::from).or_else(|| self.mergeable_calls.submit_error.take());
-                    return error.map_or(Ok(None), Err);
+                    return Ok(None);
                 }
             }
         }
     }
 
-    /// Ends the run after a failure. With `keep_running`, the calls that have been sent still run,
-    /// and their results are discarded.
-    pub(super) fn fail(&mut self, keep_running: bool) {
-        let Some(mut cluster) = self.engine.take() else { return };
-        if keep_running && !self.calls.is_closed() {
-            cluster.run.seal();
-        }
-        let run = &cluster.run.outcomes.run;
-        run.mark_failed();
-        let is_task = run.backend.is_inside_task();
-        let mut drain = move || {
-            while !cluster.run.is_done() {
-                if cluster.run.outcomes.next(&mut |_, _| Ok(())).is_none() && !cluster.run.is_done()
-                {
-                    cluster.run.wait(None);
-                }
-            }
-        };
-        match (keep_running, is_task) {
-            (false, _) => {}
-            // Drain on this thread, because only a task's own thread receives the outcomes of the
-            // calls that the task submitted.
-            (true, true) => drain(),
-            // If the thread cannot start, the calls are cancelled.
-            (true, false) => _ = std::thread::Builder::new().spawn(drain),
+    /// Ends the run after a failure, and cancels its calls.
+    pub(super) fn fail(&mut self) {
+        if let Some(cluster) = self.engine.take() {
+            cluster.run.outcomes.run.mark_failed();
         }
     }
 }

@@ -1,6 +1,5 @@
 //! The levels of a reduction: which results are combined, and when.
 
-use std::any::TypeId;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -10,15 +9,14 @@ use bytes::Bytes;
 
 use super::group::{Group, Recombine};
 use super::level_run::LevelRun;
-use super::merged::{ForwardFn, submit_and_forward};
 use super::operand::Operand;
 use crate::error::Result;
 use crate::function::Arg;
 use crate::function::call::{CallSource, ceil_millis};
 use crate::function::delayed::{Delayed, TypedCallSource};
 use crate::function::entry::Entry;
-use crate::parallel::run::MapContext;
-use crate::parallel::{FailFast, OnError, Options, Parallel, run_error};
+use crate::parallel::run::BatchContext;
+use crate::parallel::{Options, run_error};
 
 /// The number of results that one task combines. A smaller number needs more tasks, and a larger
 /// number makes each task wait longer for its inputs.
@@ -30,19 +28,6 @@ const RESULTS_PER_ROUND: usize = 16 << 10;
 
 /// A round also begins when the complete groups hold this many bytes.
 const BYTES_PER_ROUND: usize = 32 << 20;
-
-/// A place in the tree. The results of single items have the height 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Node {
-    pub(super) height: usize,
-    pub(super) index: usize,
-}
-
-impl Node {
-    pub(crate) const fn leaf(index: usize) -> Self {
-        Self { height: 0, index }
-    }
-}
 
 /// The results on one level of the tree that have not been combined yet.
 struct Level<'a, R> {
@@ -134,57 +119,33 @@ impl<'a, R> Level<'a, R> {
     }
 }
 
-/// Runs the tasks of one `reduce` or `fold`.
+/// Runs the tasks of one reduction. The first failure ends it, and cancels the other tasks.
 pub(crate) struct ReductionTree {
     options: Options,
-    map_context: MapContext,
-    failure_limit: Option<u32>,
-    /// Whether the first failure is returned at once, while the calls that have been sent go on.
-    keeps_running_on_failure: bool,
+    batch_context: BatchContext,
     started_at: Instant,
 }
 
-/// Builds the call that combines a group.
-type CombineCallBuilder<'a, R, A> = &'a dyn Fn(&[Operand<R>]) -> Delayed<A>;
-
 impl ReductionTree {
-    pub(in crate::parallel) fn new<M: OnError>(
-        parallel: &Parallel<M>,
-        map_context: MapContext,
-    ) -> Result<Self> {
-        let mut options = parallel.options.clone();
-        let failure_limit = parallel.mode.stop_after();
-        options.validate(failure_limit).map_err(run_error)?;
+    pub(in crate::parallel) fn new(options: &Options, batch_context: BatchContext) -> Result<Self> {
+        let mut options = options.clone();
+        options.validate(Some(1)).map_err(run_error)?;
+
         // A shared call number makes one `n_jobs` limit cover both the user's calls and the
         // combining tasks.
         options.call_number = Some(Arc::default());
-        let keeps_running_on_failure = TypeId::of::<M>() == TypeId::of::<FailFast>();
-        Ok(Self {
-            options,
-            map_context,
-            failure_limit,
-            keeps_running_on_failure,
-            started_at: Instant::now(),
-        })
+
+        Ok(Self { options, batch_context, started_at: Instant::now() })
     }
 
-    /// Runs `calls`, and combines their results with the function `join`.
-    pub(crate) fn reduce<R: Arg>(
-        self,
-        calls: impl Iterator<Item = Delayed<R>>,
-        join: &'static Entry,
-    ) -> Result<Option<R>> {
-        self.reduce_subtrees(calls, join, &|_, index| Node::leaf(index), |_| false)
-    }
-
-    /// Like [`reduce`](Self::reduce), for calls that may each compute a whole subtree. `place` gets
-    /// the index of each call that ends, and returns the subtree's root. If `stops_at` a result,
-    /// that is returned and the other calls are cancelled.
-    pub(crate) fn reduce_subtrees<R: Arg, I: Iterator<Item = Delayed<R>>>(
+    /// Runs `calls`, and combines their results with the function `join`. `on_end` gets the index
+    /// of each call that ends. If `stops_at` a result, that is returned and the other calls are
+    /// cancelled.
+    pub(crate) fn reduce<R: Arg, I: Iterator<Item = Delayed<R>>>(
         mut self,
         calls: I,
         join: &'static Entry,
-        place: &dyn Fn(&mut I, usize) -> Node,
+        on_end: fn(&mut I, usize),
         stops_at: fn(&R) -> bool,
     ) -> Result<Option<R>> {
         let source = &mut TypedCallSource::new(calls);
@@ -192,149 +153,124 @@ impl ReductionTree {
         if source.size_hint().1 == Some(0) {
             return Ok(None);
         }
-        let mut run = self.open_leaf_run(source, submit_and_forward::<R>)?;
-        let join = &join_call_builder(join);
-        let mut all = || {
-            let mut levels = Vec::new();
-            while let Some((call, operand, bytes)) = run.next(source, decoder)? {
-                let Node { height, index } = place(source.calls_mut(), call);
+
+        let mut run = self.open_leaf_run(source)?;
+        let mut reduce_all = || {
+            let mut levels = vec![Level::new()];
+            while let Some((index, operand, bytes)) = run.next(source, decoder)? {
+                on_end(source.calls_mut(), index);
+
                 let operand = match operand {
                     Operand::Value(value) if stops_at(&value) => {
-                        run.fail(false);
+                        run.fail();
                         return Ok(Some(value));
                     }
                     operand => operand,
                 };
-                levels.resize_with(levels.len().max(height + 1), Level::new);
-                if levels[height].add(Arrival { index, operand, bytes, recombine: None }) {
-                    let mut above = levels.split_off(height + 1);
-                    self.combine_upwards(&mut levels[height], join, &mut above, join)?;
-                    levels.append(&mut above);
-                    if let Some(value) = levels.iter_mut().find_map(|it| it.take_if(stops_at)) {
-                        run.fail(false);
-                        return Ok(Some(value));
-                    }
+                if !levels[0].add(Arrival { index, operand, bytes, recombine: None }) {
+                    continue;
+                }
+
+                // `join` may give the value that stops the loop, and an endless loop would never
+                // get to see it at the root.
+                self.combine_upwards(&mut levels, join)?;
+                if let Some(value) = levels.iter_mut().find_map(|level| level.take_if(stops_at)) {
+                    run.fail();
+                    return Ok(Some(value));
                 }
             }
             self.finish(levels, join)
         };
-        all().inspect_err(|_| run.fail(self.keeps_running_on_failure))
+        reduce_all().inspect_err(|_| run.fail())
     }
 
-    /// Runs `calls` and combines the results. `lowest` builds the combining calls for the first
-    /// level of the tree, and `join` is the function for all higher levels.
-    pub(super) fn fold<R: Arg, A: Arg>(
-        mut self,
-        calls: impl Iterator<Item = Delayed<R>>,
-        lowest: CombineCallBuilder<'_, R, A>,
-        join: &'static Entry,
-    ) -> Result<Option<A>> {
-        let source = &mut TypedCallSource::new(calls);
-        let decoder = source.decoder();
-        if source.size_hint().1 == Some(0) {
-            return Ok(None);
-        }
-        let mut run = self.open_leaf_run(source, submit_and_forward::<R>)?;
-        let join = &join_call_builder(join);
-        let mut all = || {
-            let mut leaves = Level::new();
-            let mut levels = Vec::new();
-            while let Some((index, operand, bytes)) = run.next(source, decoder)? {
-                if leaves.add(Arrival { index, operand, bytes, recombine: None }) {
-                    self.combine_upwards(&mut leaves, lowest, &mut levels, join)?;
-                }
-            }
-            leaves.close_last_group();
-            self.combine_upwards(&mut leaves, lowest, &mut levels, join)?;
-            self.finish(levels, join)
-        };
-        all().inspect_err(|_| run.fail(self.keeps_running_on_failure))
-    }
-
-    /// Combines the complete groups of `level`, and adds the results to the lowest of `levels`.
+    /// Combines the complete groups of the lowest of `levels`, and adds the results to the next.
     /// Repeats this upwards for each level that fills up in turn.
-    fn combine_upwards<'a, R: Arg, A: Arg>(
+    fn combine_upwards<'a, R: Arg>(
         &'a self,
-        level: &mut Level<'a, R>,
-        combine: CombineCallBuilder<'a, R, A>,
-        levels: &mut Vec<Level<'a, A>>,
-
-        join: CombineCallBuilder<'a, A, A>,
+        levels: &mut Vec<Level<'a, R>>,
+        join: &'static Entry,
     ) -> Result<()> {
-        let mut results = self.run_round(level, combine)?;
-        let mut to = 0;
+        let mut height = 0;
         loop {
-            if levels.len() == to {
+            let results = self.run_round(&mut levels[height], join)?;
+
+            height += 1;
+            if levels.len() == height {
                 levels.push(Level::new());
             }
-            let add = |_, arrival| levels[to].add(arrival);
-            if !results.into_iter().fold(false, add) {
+
+            let mut is_full = false;
+            for arrival in results {
+                is_full = levels[height].add(arrival);
+            }
+            if !is_full {
                 return Ok(());
             }
-            results = self.run_round(&mut levels[to], join)?;
-            to += 1;
         }
     }
 
     /// Combines what is left, from the lowest of `levels` up.
-    fn finish<'a, A: Arg>(
+    fn finish<'a, R: Arg>(
         &'a self,
-        mut levels: Vec<Level<'a, A>>,
-        join: CombineCallBuilder<'a, A, A>,
-    ) -> Result<Option<A>> {
-        while !levels.is_empty() {
-            let mut level = levels.remove(0);
-            level.close_last_group();
-            if level.result_count <= 1 && levels.is_empty() {
-                return level.complete_groups.pop().map_or(Ok(None), |(_, root)| root.into_root());
+        mut levels: Vec<Level<'a, R>>,
+        join: &'static Entry,
+    ) -> Result<Option<R>> {
+        loop {
+            levels[0].close_last_group();
+            if let [top] = &mut levels[..]
+                && top.result_count <= 1
+            {
+                return top.complete_groups.pop().map_or(Ok(None), |(_, root)| root.into_root());
             }
-            self.combine_upwards(&mut level, join, &mut levels, join)?;
+
+            self.combine_upwards(&mut levels, join)?;
+            levels.remove(0);
         }
-        Ok(None)
     }
 
     /// Combines the complete groups of `level`.
-    fn run_round<'a, R: Arg, A: Arg>(
+    fn run_round<'a, R: Arg>(
         &'a self,
         level: &mut Level<'a, R>,
-        combine: CombineCallBuilder<'a, R, A>,
-    ) -> Result<Vec<Arrival<'a, A>>> {
+        join: &'static Entry,
+    ) -> Result<Vec<Arrival<'a, R>>> {
         level.complete_bytes = 0;
         let (numbers, mut groups): (Vec<_>, Vec<_>) = level.complete_groups.drain(..).unzip();
-        let results = self.combine_groups(&mut groups, combine)?;
+        let results = self.combine_groups(&mut groups, join)?;
         let mut arrivals = Vec::new();
         for ((index, mut group), (operand, bytes)) in numbers.into_iter().zip(groups).zip(results) {
             let is_needed = group.is_needed_for(&operand);
-            let recombine = move || self.recombine(&mut group, combine);
-            let recombine = is_needed.then(|| Box::new(recombine) as Recombine<'a, A>);
+            let recombine = move || self.recombine(&mut group, join);
+            let recombine = is_needed.then(|| Box::new(recombine) as Recombine<'a, R>);
             arrivals.push(Arrival { index, operand, bytes, recombine });
         }
         Ok(arrivals)
     }
 
-    fn recombine<R: Arg, A: Arg>(
+    fn recombine<R: Arg>(
         &self,
         group: &mut Group<'_, R>,
-        combine: CombineCallBuilder<'_, R, A>,
-    ) -> Result<Option<Operand<A>>> {
+        join: &'static Entry,
+    ) -> Result<Option<Operand<R>>> {
         if !group.replace_lost()? {
             return Ok(None);
         }
         Ok(self
-            .combine_groups(std::slice::from_mut(group), combine)?
+            .combine_groups(std::slice::from_mut(group), join)?
             .pop()
             .map(|(operand, _)| operand))
     }
 
     /// Runs a task for each group, and returns each result with its size. After a failure, tries
     /// again if operands were lost and have changed.
-    fn combine_groups<R: Arg, A: Arg>(
+    fn combine_groups<R: Arg>(
         &self,
         groups: &mut [Group<'_, R>],
-        combine: CombineCallBuilder<'_, R, A>,
-    ) -> Result<Vec<(Operand<A>, usize)>> {
+        join: &'static Entry,
+    ) -> Result<Vec<(Operand<R>, usize)>> {
         let mut results: Vec<_> = groups.iter().map(|_| None).collect();
-        while let Err(error) = self.fill_results(groups, combine, &mut results) {
+        while let Err(error) = self.fill_results(groups, join, &mut results) {
             let mut has_changed = false;
             for (group, _) in groups.iter_mut().zip(&results).filter(|(_, it)| it.is_none()) {
                 has_changed |= group.replace_lost()?;
@@ -347,20 +283,23 @@ impl ReductionTree {
     }
 
     /// Combines the groups that have no result yet, until a task fails.
-    fn fill_results<R, A: Arg>(
+    fn fill_results<R: Arg>(
         &self,
         groups: &[Group<'_, R>],
-        combine: CombineCallBuilder<'_, R, A>,
-        results: &mut [Option<(Operand<A>, usize)>],
+        join: &'static Entry,
+        results: &mut [Option<(Operand<R>, usize)>],
     ) -> Result<()> {
         let places: Vec<usize> = (0..groups.len()).filter(|at| results[*at].is_none()).collect();
         if places.is_empty() {
             return Ok(());
         }
-        let source =
-            &mut TypedCallSource::new(places.iter().map(|at| combine(&groups[*at].operands)));
+
+        let call = |at: &usize| {
+            Delayed::<R>::new(join, |writer| writer.put(&groups[*at].operands.as_slice()))
+        };
+        let source = &mut TypedCallSource::new(places.iter().map(call));
         let decoder = source.decoder();
-        let mut run = self.open_round(source, submit_and_forward::<A>)?;
+        let mut run = self.open_round(source)?;
         while let Some((index, operand, bytes)) = run.next(source, decoder)? {
             results[places[index]] = Some((operand, bytes));
         }
@@ -368,18 +307,8 @@ impl ReductionTree {
     }
 
     /// Opens the run of the user's calls, and then adjusts the options for the combining rounds.
-    fn open_leaf_run(
-        &mut self,
-        source: &mut dyn CallSource,
-        forward: ForwardFn,
-    ) -> Result<LevelRun> {
-        let run = LevelRun::open(
-            &self.options,
-            self.map_context.clone(),
-            self.failure_limit,
-            source,
-            forward,
-        )?;
+    fn open_leaf_run(&mut self, source: &mut dyn CallSource) -> Result<LevelRun> {
+        let run = LevelRun::open(&self.options, self.batch_context.clone(), source)?;
         let options = &mut self.options;
         // Use the same session for the combining tasks. A named run has a separate session, which
         // owns the large results.
@@ -395,15 +324,11 @@ impl ReductionTree {
         Ok(run)
     }
 
-    fn open_round(&self, source: &mut dyn CallSource, forward: ForwardFn) -> Result<LevelRun> {
+    fn open_round(&self, source: &mut dyn CallSource) -> Result<LevelRun> {
         let mut options = self.options.clone();
         if let Some(limit_ms) = &mut options.call_options.deadline_ms {
             *limit_ms = limit_ms.saturating_sub(ceil_millis(self.started_at.elapsed())).max(1);
         }
-        LevelRun::open(&options, self.map_context.clone(), Some(1), source, forward)
+        LevelRun::open(&options, self.batch_context.clone(), source)
     }
-}
-
-fn join_call_builder<A: Arg>(join: &'static Entry) -> impl Fn(&[Operand<A>]) -> Delayed<A> {
-    move |operands| Delayed::new(join, |writer| writer.put(&operands))
 }

@@ -1,5 +1,6 @@
 //! Tests of the whole client: the caller's thread, the session's thread and the protocol.
 
+use crate::iter::IntoDistIterator as _;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -333,12 +334,13 @@ fn error_of_a_failed_run_includes_the_results_finished_so_far() {
 }
 
 #[test]
-fn map_with_passes_its_shared_value_to_every_task() {
+fn loop_passes_its_captured_value_to_every_task() {
     let cluster = cluster(Manner::default());
     let parallel = Parallel::new().on(&cluster);
     let table: Vec<u64> = (0..100).map(square).collect();
-    let found = parallel.map_with(table.clone(), 0..100usize, |table, at| table[at]).unwrap();
-    assert_eq!(found, table);
+    let places = (0..100usize).into_dist_iter().with_options(parallel);
+    let found = places.map(crate::capture!([table] | at | table[at]));
+    assert_eq!(found.collect::<Vec<_>>().unwrap(), table);
 }
 
 #[test]
@@ -481,8 +483,8 @@ fn oversized_call_is_reported_with_its_size() {
     let length = |text: String| text.len();
     let sizes = [1usize, 3 << 20, 3 << 20, 1];
     let texts = sizes.into_iter().map(|size| "x".repeat(size));
-    assert_eq!(parallel.map(texts, length).unwrap(), sizes);
-    let error = parallel.map(["x".repeat(5 << 20)], length).unwrap_err();
+    assert_eq!(parallel.run(texts.into_iter().map(delayed(length))).unwrap(), sizes);
+    let error = parallel.run([delayed(length)("x".repeat(5 << 20))]).unwrap_err();
     let text = error.to_string();
     assert!(
         text.starts_with("cannot send the arguments of task 0, ")

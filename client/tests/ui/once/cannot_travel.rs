@@ -253,23 +253,8 @@ fn result_of_call() -> Done {
     Ok(())
 }
 
-fn item_of_map(v: Vec<Job>) -> Done {
-    Parallel::new().map(v, takes)?;
-    Ok(())
-}
-
-fn result_of_map() -> Done {
-    Parallel::new().map(0..9, gives)?;
-    Ok(())
-}
-
 fn borrowed_argument(v: Vec<Job>) -> Done {
     Parallel::new().run(borrowed(&v).delayed(|j| j.0))?;
-    Ok(())
-}
-
-fn context(j: Job) -> Done {
-    Parallel::new().with(&j).map(0..9, |j, n: u32| j.0 + n)?;
     Ok(())
 }
 

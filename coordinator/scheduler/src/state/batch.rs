@@ -59,7 +59,7 @@ pub struct ArgumentSegment {
 /// The outcomes and try counts of a batch, and its references to other tasks.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Progress {
-    /// The segment with the value that `map_with` passes to every task.
+    /// The segment with the context that all tasks share.
     pub context: Option<SegmentId>,
     /// Tasks that have ended.
     pub ended: RangeSet,

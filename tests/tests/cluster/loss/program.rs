@@ -27,7 +27,7 @@ pub(super) const RIGHT: &str = "right";
 const SHORT_LEASE: Duration = Duration::from_secs(5);
 
 pub(super) fn cluster_directory() -> PathBuf {
-    env::var_os(allhands::CLUSTER_VARIABLE).unwrap().into()
+    env::var_os("ALLHANDS_CLUSTER").unwrap().into()
 }
 
 fn block(gates: Gates, name: String) {

@@ -40,8 +40,11 @@ pub(crate) fn random_reduction_survives_all_workers() {
     let dev = with_workers("2");
     let gates = Gates::new(dev.dir());
     let parallel = Parallel::new().on(&connect(&dev));
-    let calls: Vec<_> = (0..LEAVES).map(|number| delayed(leaf)(number, gates.clone())).collect();
-    let reduction = std::thread::spawn(move || parallel.reduce(calls, add));
+    let leaves = Vec::from_iter((0..LEAVES).map(|number| (number, gates.clone())));
+    let reduction = std::thread::spawn(move || {
+        let leaves = leaves.into_dist_iter().with_options(parallel);
+        leaves.map(|(number, gates)| leaf(number, gates)).reduce_with(add)
+    });
     eventually("the last task runs", || gates.is_held("root"));
     kill_together(&dev, &WORKERS[..2]);
     gates.open(Gate::AfterFault);

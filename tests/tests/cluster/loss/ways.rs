@@ -193,8 +193,8 @@ fn reduce(caller: &Caller) -> Readings {
         until(|| first.is_produced() && last.gates.is_held(&last.name()));
         first.gates.write(&first.case.name(), "ready", "");
     });
-    let calls = caller.parts().map(delayed(tasks::produce_list));
-    let values = caller.parallel().reduce(calls, |left, right| [left, right].concat());
+    let parts = caller.parts().into_dist_iter().with_options(caller.parallel());
+    let values = parts.map(tasks::produce_list).reduce_with(|left, right| [left, right].concat());
     let values = values.unwrap_or_else(|error| panic!("{error}")).unwrap();
     ready.join().unwrap();
     receive_all(Ok(values))

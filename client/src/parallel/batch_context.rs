@@ -1,10 +1,9 @@
-//! The context of `with` and `map_with`: a value that all tasks borrow.
+//! The context of a batch: a value that all its tasks borrow, such as the closures of a loop.
 //!
 //! The context is sent once, with the batch. A large context is stored, and only its handle is
 //! sent. Each thread of an executor decodes it once per batch, and lends it to every call.
 
 use std::any::Any;
-use std::borrow::Borrow;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,16 +17,13 @@ use allhands_common::id::BatchId;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::run::MapContext;
-use super::{Options, run_error};
+use super::Options;
+use super::run::BatchContext;
 use crate::cluster::Cluster;
-use crate::error::{Error, RunError, RunFailure};
+use crate::error::{Error, RunError};
 use crate::function::Arg;
-use crate::function::items::Referent;
 use crate::overhead;
-use crate::payload::{
-    Codec, DecodeError, EncodeError, EncodeFn, decode_argument, encode, encoder, locks,
-};
+use crate::payload::{Codec, DecodeError, EncodeError, decode_argument, encode, locks};
 use crate::shared::put::with_inline_cluster;
 use crate::shared::{Shared, put};
 
@@ -35,35 +31,18 @@ use crate::shared::{Shared, put};
 /// context is stored as a blob, and that a handle follows.
 const STORED_CONTEXT_TAG: u8 = u8::MAX;
 
-/// Encodes `context`, so that the calls of a `Parallel` with `options` can borrow it.
-pub(super) fn prepare_context<C: Referent + ?Sized>(
-    options: &Options,
-    context: &C,
-) -> Result<MapContext, RunError> {
-    let canonical = canonical_form(options, &encoder(context))?;
-    let bytes =
-        encode_context(context).map_err(|source| run_error(RunFailure::Context { source }))?;
-    store_if_large(options, bytes, canonical)
-}
-
-/// Builds the `MapContext` to send. An encoded `context` above `max_nbytes`, or too large for a
+/// Builds the `BatchContext` to send. An encoded `context` above `max_nbytes`, or too large for a
 /// message, is stored, and replaced by its handle.
 pub(super) fn store_if_large(
     options: &Options,
     mut context: Bytes,
     canonical_context: Vec<u8>,
-) -> Result<MapContext, RunError> {
+) -> Result<BatchContext, RunError> {
     let inline_bytes_max = options.max_nbytes.unwrap_or(usize::MAX).min(CONTEXT_BYTES_MAX);
     if context.len() > inline_bytes_max && !options.runs_inline() {
         context = store_context(&context, options.cluster.as_ref())?;
     }
-    Ok(MapContext { context, arrays: handles::take(), label: None, canonical_context })
-}
-
-/// Calls `f` with the running task's context.
-#[inline]
-pub(super) fn with_task_context<C: Referent + ?Sized, R>(f: impl FnOnce(&C) -> R) -> R {
-    f(Borrow::borrow(&*lend::<C::Owned>()))
+    Ok(BatchContext { context, arrays: handles::take(), label: None, canonical_context })
 }
 
 /// Encodes a context: a codec byte, then the value.
@@ -73,17 +52,6 @@ pub(crate) fn encode_context<C: Serialize + ?Sized>(context: &C) -> Result<Bytes
         locks::with_mutability_warning(|| encode(Codec::Described, context, &mut bytes))
     })?;
     Ok(bytes.into())
-}
-
-/// Encodes a context in canonical form, for the cache keys of a named run. Returns no bytes for
-/// other runs.
-fn canonical_form(options: &Options, context: EncodeFn<'_>) -> Result<Vec<u8>, RunError> {
-    let mut bytes = Vec::new();
-    if options.run_name().is_some() {
-        context(Codec::Canonical, &mut bytes)
-            .map_err(|source| run_error(RunFailure::Context { source }))?;
-    }
-    Ok(bytes)
 }
 
 /// Stores a large context in `cluster` or, in a task, with the worker. Returns the handle to send
@@ -133,7 +101,7 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
     });
     match lent {
         Some(context) => context,
-        None => panic!("the context of `map_with` is available only inside a task"),
+        None => panic!("the context that the calls share is available only inside a task"),
     }
 }
 
@@ -163,8 +131,8 @@ pub(crate) fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
             panic!("cannot read the context that the calls share: {error}")
         }
         None => panic!(
-            "the context of `map_with` is missing or has an unknown format; this is a bug in \
-             allhands"
+            "the context that the calls share is missing or has an unknown format; this is a bug \
+             in allhands"
         ),
     }
 }

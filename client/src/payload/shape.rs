@@ -1,7 +1,7 @@
-//! The *shape* of a type: the digest by which releases up to 0.1.1 told result types apart, in
-//! cache keys and in detached jobs.
+//! The *shape* of a type: the digest that tells result types apart in every cache key, and in the
+//! detached jobs of releases up to 0.1.1.
 //!
-//! The digest is needed to find and check what those releases have stored, and must not change. It
+//! Stored results are found and checked by this digest, so it must not change. It
 //! is computed in *walks*: each walk runs the type's `Deserialize` on dummy values (zero, "", one
 //! element, each variant in turn), and records what the type requests. Some types, such as dates,
 //! reject the dummy values, which hides the fields that follow. So this module also determines how
