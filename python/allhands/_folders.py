@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from allhands._native import STARTUP
+
 
 class Place(NamedTuple):
     """Identifies the cached results that belong to one `Memory` location."""

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import chain
 from typing import Any, ParamSpec, TypeVar, Unpack
 
-from allhands import _policy
+from allhands import _native, _policy
 from allhands._errors import ClusterError, InitializerError
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _session, _warnings
@@ -20,7 +20,6 @@ from allhands._submit._calls import Call, Caller, name_of
 from allhands._submit._chunking import chunked
 from allhands._submit._executor_map import ExecutorMap
 from allhands._submit._pool import FuturePool, concurrency_limit, executor_pools
-from allhands._worker import _nesting
 from allhands._worker._shutdown import ShutdownPipes
 
 P = ParamSpec("P")

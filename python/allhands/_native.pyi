@@ -473,9 +473,7 @@ class RunFiles:
 def allow_stored_outputs(outputs: list[str]) -> None:
     """Let results that were imported into the embedded cache write their files to these paths."""
 
-def name_files(
-    paths: tuple[list[str], list[str], list[str]], is_single_call: bool
-) -> Surroundings:
+def name_files(paths: tuple[list[str], list[str], list[str]], is_single_call: bool) -> Surroundings:
     """Register files for workers. Returns the surroundings that name their current version."""
 
 def named_by_variables() -> tuple[list[list[str]], list[tuple[str, str]]]:

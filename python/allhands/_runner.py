@@ -16,10 +16,10 @@ from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any, TypeAlias
 
-from allhands._native import STARTUP
 from allhands import _native
 from allhands._errors import InitializerError
 from allhands._formatting import error_text
+from allhands._native import STARTUP
 from allhands._serialize import _installer, _reuse, _run_report, _script
 from allhands._serialize._arguments import unpack_arguments
 from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, AttachedArrays, contiguous_layout
@@ -33,7 +33,7 @@ from allhands._serialize._pickling import (
     result_pickling_error,
     unpack,
 )
-from allhands._shipping import _library_globals, _settings, _stores, _workspace
+from allhands._shipping import _assignments, _library_globals, _module_settings, _workspace
 from allhands._submit import _coroutines, _session
 from allhands._submit._calls import name_of
 from allhands._submit._context import ContextApplier
@@ -61,7 +61,7 @@ def main(loader: list[str]) -> None:
     # The imports of a template need these too.
     loguru = _output.capture(lambda: _session.thread.is_loading)
     _script.clear_main()
-    _settings.is_program = _reuse.may_report = False
+    _module_settings.is_program = _reuse.may_report = False
     _identity.become_child()
     _imports.watch()
     _shutdown.flush_at_exit()
@@ -136,9 +136,9 @@ class _Runner:
         self._context = b""
         self._is_initialized = self._has_settings = self._has_run_tasks = False
         #: The program's changes to its modules and its warning filters, until they are applied.
-        self._settings: _settings.Modules | None = None
+        self._settings: _module_settings.Modules | None = None
         #: What the program has set in installed modules, until the first task compares it.
-        self._stores: list[_stores.Store] = []
+        self._assignments: list[_assignments.Assignment] = []
         self._library_count = 0
         self._is_exclusive = STARTUP.is_exclusive
         self._tasks_left = STARTUP.tasks_max or -1
@@ -254,9 +254,9 @@ class _Runner:
             while _template.unset_variables:
                 _native.note_variable(os.fsencode(_template.unset_variables.pop()))
         if settings and not self._has_settings:
-            self._settings, of_process, self._stores = _load(unpack, settings)
+            self._settings, of_process, self._assignments = _load(unpack, settings)
             if self._settings:
-                _load(_settings.import_modules, self._settings, _process_setup.write)
+                _load(_module_settings.import_modules, self._settings, _process_setup.write)
             _load(_process_setup.apply, of_process)
             self._has_settings = True
         for library in libraries[self._library_count :]:
@@ -273,8 +273,8 @@ class _Runner:
     def _begin_task(self, ancestry: _nesting.Ancestry | None) -> None:
         self._apply_settings()
         self._has_run_tasks = True
-        if self._stores:
-            check, self._stores = partial(_stores.warn_of_lost, self._stores), []
+        if self._assignments:
+            check, self._assignments = partial(_assignments.warn_of_lost, self._assignments), []
             _imports.after_imports.append(check)
             check()
         depth, computing, _nesting.thread.policy = ancestry or (0, (), None)
@@ -296,7 +296,7 @@ class _Runner:
         classes of the script, and because a program usually sets filters after its imports.
         """
         if self._settings:
-            _settings.apply(self._settings)
+            _module_settings.apply(self._settings)
             self._settings = None
 
     def _initialize(self, parcel: Parcel) -> None:

@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 import cloudpickle
 
 from allhands._serialize import _script
-from allhands._shipping import _settings
+from allhands._shipping import _module_settings
 from allhands._shipping._bytecode import bytecode_digest
 
 #: Maps the name of a module to its file's path and its source.
@@ -56,7 +56,7 @@ _EDITED_MODULE_STUB = (
 def note_import(spec: ModuleSpec) -> None:
     """Keep the text of a module that is about to be loaded: its file may be edited later."""
     if _is_user_module(spec):
-        _settings.watch(spec)
+        _module_settings.watch(spec)
         with suppress(OSError):
             setattr(spec, _SOURCE_ATTRIBUTE, Path(spec.origin or "").read_bytes())
 
@@ -65,7 +65,7 @@ def note_reload(spec: ModuleSpec) -> None:
     earlier = _spec(spec.name)
     if earlier and _is_user_module(earlier) and type(spec.loader) is SourceFileLoader:
         setattr(spec, _PREVIOUS_SOURCE_ATTRIBUTE, _module_source(spec.name, earlier))
-        _settings.watch_reload(spec, is_patched=AUTORELOAD in sys.modules)
+        _module_settings.watch_reload(spec, is_patched=AUTORELOAD in sys.modules)
 
 
 def note_imported() -> None:

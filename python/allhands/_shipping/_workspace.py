@@ -20,8 +20,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from allhands._native import STARTUP
 from allhands import _native
+from allhands._native import STARTUP
 from allhands._shipping._environment import is_conda
 
 #: The path prefix of the relocated Python environment, or "" if it has its original paths.

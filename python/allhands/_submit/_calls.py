@@ -20,7 +20,13 @@ from allhands._serialize._fork import Fork
 from allhands._serialize._globals import CallSerializer, Lifetime
 from allhands._serialize._pickling import Parcel, pack, pickling_error, unpack
 from allhands._serialize._prepared import Prepared, Preparer
-from allhands._shipping import _library_globals, _preload, _process_settings, _settings, _stores
+from allhands._shipping import (
+    _assignments,
+    _library_globals,
+    _module_settings,
+    _preload,
+    _process_settings,
+)
 from allhands._submit import _session, _slots, _warnings
 from allhands._submit._context import REPEATED_BYTES_MAX, CallEnvironment
 from allhands._worker import _exceptions, _nesting
@@ -126,15 +132,21 @@ class Caller:
                 f"mmap_mode={mmap_mode!r} acts as 'c': no task sees another's writes"
             )
         self.arrays.workers = workers
+
+        # A task has no session. Its calls get the context and the initializer of its own call.
         self._has_history = os.environ.get("ALLHANDS_HISTORY") != "0" or not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self.session = None if self._inherited else _session.session()
         self.check_files(is_single_call=is_single_call)
+        self._initializer = self._inherited[1:] if self._inherited else []
+        self._call_environment = CallEnvironment(self._inherited[0]) if self._inherited else None
+
         self._surroundings = _nesting.SHARED if may_share else _nesting.EXCLUSIVE
         if env:
             self._surroundings |= Surroundings(dict(env))
         if surroundings:
             self._surroundings |= surroundings
+
         self.group: str | None = options.get("group")
         self.deadline: float | None = options.get("deadline")
         self.queue_timeout: float | None = options.get("queue_timeout")
@@ -146,11 +158,8 @@ class Caller:
         self._inherited_options = {
             name: options[name] for name in INHERITED_OPTIONS if name in options
         }
-        self._initializer = self._inherited[1:] if self._inherited else []
-        self._call_environment = CallEnvironment(self._inherited[0]) if self._inherited else None
-        self._setup: Setup | None = None
-        self._at_start: Surroundings | None = None
         self._has_own_processes = has_own_processes
+
         # Deeply nested calls share a process with their waiting callers, so globals must not be
         # reset.
         lifetime = Lifetime.PROCESS if _nesting.is_deep() else lifetime
@@ -158,6 +167,7 @@ class Caller:
         self._cap = None if lifetime is Lifetime.UNTIL_CHANGE else _native.Cap()
         #: A function that removes any extra slots that were added for these calls.
         self.release = _slots.ensure_slots(self, workers_option, workers, self.cpus)
+
         self._serializer = CallSerializer(
             self.arrays, lifetime, is_program=not self._inherited, may_freeze=not is_keyed
         )
@@ -165,6 +175,10 @@ class Caller:
         self._is_unported = is_unported
         self.is_pool = self._serializer.is_pool
         self._preparer = Preparer(self._serializer, reads_all_results=reads_all_results)
+        self.is_like_fork = is_like_fork
+
+        self._setup: Setup | None = None
+        self._at_start: Surroundings | None = None
         #: The program's pickled changes to its modules. `_reload_count` is the reload count when
         #: they were taken.
         self._settings: list[Parcel] = []
@@ -173,16 +187,16 @@ class Caller:
         self._libraries: dict[str, Parcel] = {}
         self._early_libraries: dict[str, Parcel] = {}
         self._process_settings: _process_settings.Taken | None = None
-        self.is_like_fork = is_like_fork
-        self._has_modules = False
         #: The modules for the template, once the first call is known, and their encoding.
         self._packages: list[str] | None = None
         self._preload: str | None = None
+
+        # The modules' state is taken at the first call, and must not be while the initializer is
+        # pickled.
+        self._has_modules = False
         self._initializer_call = () if initializer is None else (initializer, tuple(initargs))
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
-        # Set after pickling the initializer, so that the modules' state is captured at the first
-        # call.
         self._has_modules = has_own_processes
         #: Whether the initializer holds a queue or the like, through which it reaches the program.
         self.has_shared_initializer = bool(self.arrays.in_use)
@@ -230,7 +244,7 @@ class Caller:
         """
         self._serializer.fork = None if forks_again else Fork()
         self.current_setup()
-        for name in _settings.shared_globals():
+        for name in _module_settings.shared_globals():
             _warnings.tell_once(_sharing.unshared_text(name))
         if _library_globals.is_library(maker):
             self._early_libraries[maker] = self._take_library(maker)
@@ -270,10 +284,12 @@ class Caller:
             options = self._options(surroundings)
             if self._has_modules and self._reload_count != now.surroundings.reload_count:
                 self.take_process_settings()
-                modules = _settings.snapshot_modules(self.is_like_fork)
-                has_stores = self.is_like_fork or self._is_unported
-                stores = _stores.find(is_spawned=not self.is_like_fork) if has_stores else []
-                settings = modules, self._process_settings, stores
+                modules = _module_settings.snapshot_modules(self.is_like_fork)
+                has_assignments = self.is_like_fork or self._is_unported
+                assignments = (
+                    _assignments.find(is_spawned=not self.is_like_fork) if has_assignments else []
+                )
+                settings = modules, self._process_settings, assignments
                 self._settings = [pack(settings, Arrays(), SETTINGS_BYTES_MAX)]
                 self._reload_count = now.surroundings.reload_count
             initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)

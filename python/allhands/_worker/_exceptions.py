@@ -14,9 +14,9 @@ from contextlib import suppress
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
-from allhands._native import STARTUP
 from allhands import _native
 from allhands._errors import RemoteTraceback, TaskError
+from allhands._native import STARTUP
 from allhands._serialize import _script
 from allhands._serialize._pickling import Reduced, dumps
 from allhands._shipping._sources import withheld

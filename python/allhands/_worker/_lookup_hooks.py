@@ -22,8 +22,8 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
-from allhands._native import STARTUP
 from allhands import _native
+from allhands._native import STARTUP
 from allhands._shipping import _workspace
 from allhands._shipping._sources import is_installed
 

@@ -11,9 +11,9 @@ import threading
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from allhands._native import STARTUP
 from allhands import _native
 from allhands._errors import ClusterError
+from allhands._native import STARTUP
 
 #: Calls up to this depth have processes of their own.
 OWN_PROCESS_DEPTH_MAX = 32

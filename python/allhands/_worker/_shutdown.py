@@ -16,8 +16,8 @@ import time
 import weakref
 from contextlib import suppress
 
-from allhands._native import STARTUP
 from allhands import _native
+from allhands._native import STARTUP
 
 #: The signal that wakes the main thread from a blocking call. It is ignored by default.
 _WAKE_SIGNAL = signal.SIGURG

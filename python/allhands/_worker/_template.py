@@ -13,8 +13,8 @@ import warnings
 from collections.abc import Callable
 from posix import fork, waitpid
 
-from allhands._native import STARTUP
 from allhands import _native
+from allhands._native import STARTUP
 from allhands._shipping import _preload
 
 #: The first byte of a request for the status of a fork that has ended. Any other asks for a fork.

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from allhands._serialize import _script
 from allhands._serialize._state_digest import digest_of
-from allhands._shipping import _settings, _sources
+from allhands._shipping import _module_settings, _sources
 
 #: The way from a module to a value: the names of attributes, and the keys of items in lists.
 Steps: TypeAlias = tuple[str | list[object], ...]
@@ -29,7 +29,7 @@ _IGNORED = "allhands.", "concurrent.", "multiprocessing.", "os.environ.", "os.en
 _CELL = "a cell"
 
 
-class Store(NamedTuple):
+class Assignment(NamedTuple):
     #: The target as it is written, and its file and line.
     text: str
     place: str
@@ -38,14 +38,14 @@ class Store(NamedTuple):
     digest: bytes
 
 
-def find(*, is_spawned: bool) -> list[Store]:
-    """The stores in the script, the notebook and the user's modules, with the program's values.
+def find(*, is_spawned: bool) -> list[Assignment]:
+    """Those in the script, the notebook and the user's modules, with the program's values.
 
-    A spawned process would run the top of the script again. So with `is_spawned` only the stores
-    there count, but also those to the user's own modules.
+    A spawned process would run the top of the script again. So with `is_spawned` only the
+    assignments there count, but also those to the user's own modules.
     """
-    stores: dict[str, Store] = {}
-    sent_modules = [] if is_spawned else _settings.own_modules()
+    assignments: dict[str, Assignment] = {}
+    sent_modules = [] if is_spawned else _module_settings.own_modules()
     for module, file, source in _own_sources():
         if is_spawned and (module != "__main__" or file == _CELL):
             continue
@@ -53,19 +53,19 @@ def find(*, is_spawned: bool) -> list[Store]:
         found = _script.attributes(sys.modules.get(module)).copy().items()
         imported = tuple((name, one.__name__) for name, one in found if type(one) is ModuleType)
         for text, line, steps in _targets(source, imported, is_spawned):
-            store = _with_value(text, f"{file}, line {line}", steps)
-            if store and store.module not in sent_modules:
-                stores.setdefault(repr(steps), store)
-    return list(stores.values())
+            assignment = _with_value(text, f"{file}, line {line}", steps)
+            if assignment and assignment.module not in sent_modules:
+                assignments.setdefault(repr(steps), assignment)
+    return list(assignments.values())
 
 
-def warn_of_lost(stores: list[Store]) -> None:
-    """In a process that runs tasks: check and remove the stores whose modules it has imported."""
-    for store in [one for one in stores if one.module in sys.modules]:
-        stores.remove(store)
-        if _digest(_follow(store.module, store.steps)) != store.digest:
+def warn_of_lost(assignments: list[Assignment]) -> None:
+    """In an executor: check and remove the assignments whose modules it has imported."""
+    for assignment in [one for one in assignments if one.module in sys.modules]:
+        assignments.remove(assignment)
+        if _digest(_follow(assignment.module, assignment.steps)) != assignment.digest:
             text = (
-                f"tasks do not get the program's setting of {store.text} ({store.place}), since "
+                f"tasks do not get the program's setting of {assignment.text} ({assignment.place}), since "
                 "they import their modules anew. Make it in an initializer too"
             )
             warnings.warn(text, RuntimeWarning, stacklevel=1)
@@ -81,12 +81,12 @@ def _own_sources() -> Iterator[tuple[str, str, str | bytes]]:
         for file, entry in list(linecache.cache.items()):
             if len(entry) == 4 and (file.startswith("<ipython-input-") or "/ipykernel_" in file):
                 yield "__main__", _CELL, "".join(entry[2])
-    for module in _settings.own_modules():
+    for module in _module_settings.own_modules():
         if source := _sources.loaded_text(module):
             yield module, str(sys.modules[module].__file__), source
 
 
-def _with_value(text: str, place: str, steps: Steps) -> Store | None:
+def _with_value(text: str, place: str, steps: Steps) -> Assignment | None:
     names = []
     for step in steps:
         if not isinstance(step, str):
@@ -104,7 +104,7 @@ def _with_value(text: str, place: str, steps: Steps) -> Store | None:
     if str(getattr(value, "__module__", "")).startswith("allhands."):
         # The program has given a library our `Pool`.
         return None
-    return Store(text, place, module, rest, _digest(value))
+    return Assignment(text, place, module, rest, _digest(value))
 
 
 def _follow(module: str, steps: Steps) -> object:
