@@ -1,0 +1,468 @@
+//! The loop in which a lane runs the tasks of a load.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use allhands_calls::context;
+use allhands_common::caching::{CacheKey, key_of};
+use allhands_common::failure::Cause;
+use allhands_common::segment::{ARITY_MAX, DONE, FORWARDED, RUN_AGAIN, Segment, is_value};
+use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
+use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
+
+use crate::collect::{Outcome, OutcomeCollector};
+use crate::full_disk::DiskWatch;
+use crate::run::call::{self, Completion};
+use crate::run::futures::{self, FutureTask};
+use crate::run::inherited;
+use crate::run::lanes::ActiveLoad;
+use crate::run::tasks::CurrentTask;
+use crate::run::threads::Executor;
+use crate::workspace::{self, TaskEnd, Workspace};
+use crate::{initializer, last_error, logging, program, watch};
+
+use super::{Load, LoadExit};
+
+/// Arguments larger than this are not formatted for the job's history unless their task fails,
+/// because formatting decodes them a second time.
+const FORMATTED_ARGUMENT_BYTES_MAX: usize = 16 << 10;
+
+/// A load with at least this many tasks is assumed to consist of short ones.
+const LARGE_LOAD_TASKS_MIN: u32 = 256;
+
+/// Where a task's outcome is encoded. A lane uses the same memory for all its tasks.
+struct OutcomeBuffers<'a> {
+    payload: &'a mut Vec<u8>,
+    /// References to the arrays in the outcome.
+    array_refs: &'a mut Vec<u8>,
+}
+
+/// The circumstances in which a task ends in a workspace.
+#[derive(Clone, Copy)]
+struct Ending<'a> {
+    workspace: &'a Workspace,
+    /// The watch that was started before the task.
+    disk: DiskWatch,
+    /// Whether no task of this load follows.
+    is_last: bool,
+}
+
+impl Load {
+    /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is
+    /// reached.
+    #[cold]
+    fn report_task_start(
+        &self,
+        task: StartedTaskRef,
+        segment: &Segment,
+        row: u32,
+        executor: &Executor,
+    ) -> bool {
+        let may = executor.rate_limit.take(Instant::now());
+        if may
+            && let Some(text) =
+                self.batch.functions.format_call(segment, row, FORMATTED_ARGUMENT_BYTES_MAX)
+        {
+            executor.outcomes.send_message(FromExecutor::TaskStarted { task, text });
+        }
+        may
+    }
+
+    /// Registers the load with the collector, before its first task.
+    pub(in crate::run) fn begin(&self, outcomes: &OutcomeCollector, several_lanes: bool) {
+        outcomes.begin_load(self.sequence, self.range, several_lanes);
+    }
+
+    /// Takes and runs tasks in `lane`. Returns why the thread stopped, and the lane that it holds
+    /// by then.
+    pub(in crate::run) fn run_tasks(
+        &self,
+        active: &Arc<ActiveLoad>,
+        lane: u32,
+        out: &mut Vec<u8>,
+        executor: &Arc<Executor>,
+    ) -> (LoadExit, u32) {
+        context::set(&self.batch.context, self.batch.id);
+        last_error::set_should_format(self.should_format_errors());
+        // Check now, so that a subprocess that was killed earlier is not blamed on this load's
+        // first task.
+        self.exit_if_subprocess_killed(executor);
+        if let Some(workspace) = workspace::current() {
+            workspace.enter_batch(self.batch.id);
+        }
+        executor.outcomes.restart_clock(self.sequence);
+        let current = CurrentTask::enter(active, lane, executor);
+        crate::stacks::register_thread(&executor.cell, lane, rustix::thread::gettid);
+        let mut worked = LoadExit::Exhausted;
+        let tasks = &mut || worked = self.take_and_run(&current, lane, out, executor);
+        // `run_many` holds the interpreter's lock, so it is not used if other lanes need that lock.
+        match self.range.len() >= LARGE_LOAD_TASKS_MIN && !executor.has_several_lanes() {
+            true => program::run_many(tasks),
+            false => tasks(),
+        }
+        current.leave(executor);
+        executor.cell.set_idle(current.lane());
+        context::clear();
+        (worked, current.lane())
+    }
+
+    /// The loop that every task of a `Parallel` passes through. It allocates nothing for a task.
+    fn take_and_run(
+        &self,
+        current: &CurrentTask,
+        lane: u32,
+        out: &mut Vec<u8>,
+        executor: &Arc<Executor>,
+    ) -> LoadExit {
+        let is_timed_alone = executor.has_several_lanes();
+        let workspace = workspace::current();
+        let with_outputs = workspace.filter(|workspace| workspace.has_outputs());
+
+        let mut at = 0;
+        let mut array_refs = Vec::new();
+        let mut reports_starts = self.batch.records_history;
+        let mut is_prepared = executor.is_initialized.load(Ordering::Acquire)
+            && !workspace.is_some_and(Workspace::has_versions);
+
+        while let Some(index) = executor.cell.take_next_task(self.sequence, lane, self.is_timed) {
+            // Tasks are taken in ascending order, so this only ever goes forward.
+            while self.segments.get(at).is_some_and(|(tasks, _)| tasks.end <= index) {
+                at += 1;
+            }
+            let Some((tasks, segment)) = self.segments.get(at) else { break };
+            let (row, codec) = (index - tasks.start, segment.codec());
+
+            current.begin(index);
+            let disk = DiskWatch::start();
+            let started = is_timed_alone.then(Instant::now);
+            if let Some(workspace) = with_outputs {
+                let sources = self.file_sources.get(&index).cloned().unwrap_or_default();
+                workspace.begin_task(self.first_run(index), sources, &self.options().surroundings);
+            }
+
+            // Preparing counts as a part of the task, so that its failure has an outcome to be told
+            // in. The next task then tries again.
+            let obstacle = if is_prepared { None } else { self.prepare(current, executor) };
+            is_prepared = obstacle.is_none();
+            let obstacle =
+                obstacle.or_else(|| self.inherit_files(with_outputs?, current, executor));
+
+            let buffers = &mut OutcomeBuffers { payload: out, array_refs: &mut array_refs };
+            let mut ended = match obstacle {
+                Some(cause) => self.fail_unstarted(*cause, buffers),
+                None => {
+                    reports_starts = reports_starts
+                        && self.report_task_start(current.id(), segment, row, executor);
+                    match self.call(current, segment, row, buffers, executor) {
+                        Some(ended) => ended,
+                        None => return LoadExit::Blocked,
+                    }
+                }
+            };
+
+            // Ending a task in the workspace costs system calls, so short tasks that have touched
+            // nothing share one such end.
+            let is_check_due = executor.subprocesses.is_check_due();
+            if let Some(workspace) = workspace {
+                let (taken, limit) = executor.cell.taken_and_limit(self.sequence);
+                let is_last = taken >= limit;
+                let may_lack_space = disk.was_full() || !is_value(ended.tag);
+                if is_check_due || may_lack_space || is_last || workspace.needs_end_task() {
+                    let ending = Ending { workspace, disk, is_last };
+                    self.end_task_in_workspace(ending, current, &mut ended, buffers, executor);
+                }
+            }
+            if is_check_due {
+                self.exit_if_subprocess_killed(executor);
+            }
+
+            // A task that has blocked is no longer part of the load, which another thread has
+            // continued.
+            let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
+            if current.end(executor) {
+                self.report_late_outcome(current, codec, ended, buffers, executor);
+                return LoadExit::Blocked;
+            }
+
+            self.report_outcome(current, codec, ended, buffers, run_us, executor);
+            if executor.lanes.must_yield() {
+                return LoadExit::Yielded;
+            }
+        }
+        LoadExit::Exhausted
+    }
+
+    /// Calls the task's function. Returns `None` if that is a future which has been suspended.
+    #[inline(always)]
+    fn call(
+        &self,
+        current: &CurrentTask,
+        segment: &Segment,
+        row: u32,
+        OutcomeBuffers { payload, array_refs }: &mut OutcomeBuffers<'_>,
+        executor: &Arc<Executor>,
+    ) -> Option<Completion> {
+        let (functions, inputs) = (&self.batch.functions, &self.inputs);
+        match call::as_future(functions, segment, row) {
+            Some(future) => futures::begin(current, future, executor, payload, array_refs),
+            None => {
+                Some(call::run(functions, segment, row, self.identity, inputs, payload, array_refs))
+            }
+        }
+    }
+
+    /// Fails a task whose function was never called, and which so may run again in any case.
+    #[cold]
+    fn fail_unstarted(&self, cause: Cause, buffers: &mut OutcomeBuffers<'_>) -> Completion {
+        let failed = call::fail(self.identity, cause, buffers.payload, buffers.array_refs);
+        call::mark_unstarted(buffers.payload);
+        failed
+    }
+
+    /// Hands the outcome of a task that has not blocked to the collector.
+    #[inline(always)]
+    fn report_outcome(
+        &self,
+        current: &CurrentTask,
+        codec: u8,
+        ended: Completion,
+        OutcomeBuffers { payload, array_refs }: &mut OutcomeBuffers<'_>,
+        run_us: u64,
+        executor: &Executor,
+    ) {
+        let task = current.id();
+        self.spool_result(current, codec, &ended, payload, array_refs, executor);
+        executor.waiters.forget(task);
+        executor.notes.end_task(executor, task);
+
+        let (index, Completion { tag, executions }) = (task.position, ended);
+        let description = self.failure_description(index, tag);
+        let outcome = Outcome { tag, payload, array_refs, description: &description };
+
+        // Without this value, the rest of a chain would lack its input.
+        if self.chained && index + 1 < self.range.len() {
+            let is_passed =
+                executions.is_empty() && self.inputs.pass_to_next(self.task(index), codec, outcome);
+            if !is_passed {
+                executor.cell.lower_limit(self.sequence, |next, _| next);
+            }
+        }
+
+        let urgency = self.batch.urgency(tag);
+        executor.outcomes.push(self.sequence, index, codec, outcome, executions, run_us, urgency);
+        call::free_if_oversized(payload);
+    }
+
+    /// Gives a task the files of the tasks before it. Returns the cause if that fails.
+    #[cold]
+    fn inherit_files(
+        &self,
+        workspace: &Workspace,
+        current: &CurrentTask,
+        executor: &Arc<Executor>,
+    ) -> Option<Box<Cause>> {
+        let sources = self.file_sources.get(&current.id().position)?;
+        let unpack = || inherited::unpack(workspace, sources, &self.inputs);
+        current.run_without_timeout(executor, unpack).err().map(Box::new)
+    }
+
+    /// Adds the output files of a task to its outcome, and warns the program of files that would be
+    /// lost.
+    #[inline(never)]
+    fn end_task_in_workspace(
+        &self,
+        Ending { workspace, disk, is_last }: Ending<'_>,
+        current: &CurrentTask,
+        ended: &mut Completion,
+        OutcomeBuffers { payload: out, array_refs }: &mut OutcomeBuffers<'_>,
+        executor: &Executor,
+    ) {
+        // A task that cannot run again keeps its own outcome.
+        if self.batch.idempotent
+            && let Some(cause) = call::blame_full_disk(current.id(), disk, ended.tag, out)
+        {
+            *ended = call::fail(self.identity, cause, out, array_refs);
+        }
+
+        let task = current.id();
+        let end = TaskEnd {
+            task,
+            disk,
+            has_value: is_value(ended.tag),
+            recurs: ended.tag == RUN_AGAIN,
+            forwards: ended.tag == FORWARDED,
+            is_execution: self.batch.keeps_outcomes,
+            executions: &ended.executions,
+            is_last,
+        };
+
+        // Packing its files does not count against the task's time.
+        if workspace.needs_end_task() {
+            crate::run::tasks::stop_timeout();
+        }
+        let mut lookups = Vec::new();
+        let mut lines = Vec::new();
+        match workspace.end_task(end, &mut lookups, &mut lines) {
+            Ok(Some(outputs)) => call::add_outputs(self.identity, &outputs, array_refs),
+            Ok(None) => {}
+            Err(cause) => *ended = call::fail(self.identity, cause, out, array_refs),
+        }
+        if workspace.is_spoiled() {
+            crate::run::tasks::retire();
+        }
+
+        executor.outcomes.push_lookups(task, &lookups);
+        // Each warning is sent only once, so it bypasses the limit on log lines.
+        for some in lines.chunks(NOTES_MAX) {
+            let notes = some.iter().map(|line| (task, TaskMessage::Line(line.clone())));
+            executor.outcomes.send_message(FromExecutor::Notes(notes.collect()));
+        }
+
+        if is_last {
+            allhands_os::c_output::flush();
+            // An interpreter flushes its own streams.
+            if executor.is_native {
+                crate::stdout::flush();
+            }
+        }
+    }
+
+    /// Readies the workspace and the process for this load, as a part of its first task. Returns
+    /// the cause if that fails.
+    fn prepare(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
+        if let Some(workspace) = workspace::current().filter(|it| it.has_versions()) {
+            match current.run_without_timeout(executor, || {
+                workspace.show_folder(&self.options().surroundings)
+            }) {
+                Ok(guard) => _ = self.folder_version.set(guard),
+                Err(cause) => return Some(Box::new(cause)),
+            }
+        }
+        if executor.is_initialized.load(Ordering::Acquire) {
+            None
+        } else {
+            self.run_initializer(current, executor)
+        }
+    }
+
+    /// Runs the process's initializer, if any, as a part of the first task. Returns the cause if it
+    /// fails.
+    #[cold]
+    fn run_initializer(
+        &self,
+        current: &CurrentTask,
+        executor: &Arc<Executor>,
+    ) -> Option<Box<Cause>> {
+        let failed = self.options().surroundings.initializer.as_ref().and_then(|initializer| {
+            let run = || initializer::run(initializer, self.batch.id).err();
+            current.run_without_timeout(executor, run)
+        });
+        last_error::set_should_format(self.should_format_errors());
+        if failed.is_none() {
+            logging::install_subscriber();
+        }
+        executor.is_initialized.fetch_or(failed.is_none(), Ordering::Release);
+        failed.map(Box::new)
+    }
+
+    /// Ends the executor if a [subprocess](crate::subprocesses) may have been killed, so that its
+    /// tasks run again.
+    #[inline]
+    pub(in crate::run) fn exit_if_subprocess_killed(&self, executor: &Executor) {
+        if self.batch.idempotent && executor.subprocesses.may_have_lost_child() {
+            watch::kill_process_group();
+        }
+    }
+
+    /// Appends a result to the batch's spool (its crash recovery file), if it has one. Results that
+    /// refer to arrays or executions are skipped, because they could not be recovered.
+    #[inline]
+    fn spool_result(
+        &self,
+        current: &CurrentTask,
+        codec: u8,
+        ended: &Completion,
+        value: &[u8],
+        array_refs: &[u8],
+        executor: &Executor,
+    ) {
+        let Some(spool) = &self.batch.spool else { return };
+        let task = current.id();
+        let is_plain = ended.tag == DONE && ended.executions.is_empty() && array_refs.is_empty();
+        // Do not spool after the worker has died or the task was cancelled, because the result may
+        // then be partial.
+        if watch::is_worker_alive()
+            && is_plain
+            && !executor.waiters.is_cancelled(task)
+            && let Some(key) = self.cache_key(task.position)
+        {
+            // If spooling fails, the result is still reported to the worker.
+            _ = spool.lock().append(&key, codec, value);
+        }
+    }
+
+    /// The cache key of the task at `place`, whose batch is cached.
+    fn cache_key(&self, place: u32) -> Option<CacheKey> {
+        let (tasks, segment) = self.segments.iter().find(|(tasks, _)| tasks.contains(place))?;
+        let mut strings = [&[][..]; ARITY_MAX];
+        let (_, arity) = segment.row(place - tasks.start, &mut strings)?;
+        key_of(&strings[..arity])
+    }
+
+    /// Reports the outcome of a task that had blocked.
+    fn report_late_outcome(
+        &self,
+        current: &CurrentTask,
+        codec: u8,
+        ended: Completion,
+        OutcomeBuffers { payload: out, array_refs }: &mut OutcomeBuffers<'_>,
+        executor: &Executor,
+    ) {
+        self.spool_result(current, codec, &ended, out, array_refs, executor);
+        let task = current.id();
+        let Completion { tag, executions } = ended;
+        executor.waiters.forget(task);
+        executor.notes.end_task(executor, task);
+        let description = self.failure_description(task.position, tag);
+        let outcome = Outcome { tag, payload: out, array_refs, description: &description };
+        executor.outcomes.send_late_outcome(
+            task,
+            self.task(task.position).index,
+            codec,
+            outcome,
+            executions,
+        );
+        call::free_if_oversized(out);
+    }
+
+    /// Resumes a suspended task of this load in `lane`. Returns the lane that the thread holds
+    /// afterwards.
+    pub(in crate::run) fn resume(
+        &self,
+        future: Box<FutureTask>,
+        lane: u32,
+        executor: &Arc<Executor>,
+    ) -> u32 {
+        context::set(&self.batch.context, self.batch.id);
+        last_error::set_should_format(self.should_format_errors());
+        let codec = future.codec();
+        let mut out = Vec::new();
+        let mut array_refs = Vec::new();
+        let current = future.enter(lane);
+        if let Some(mut ended) = future.resume(&current, &mut out, &mut array_refs) {
+            let buffers = &mut OutcomeBuffers { payload: &mut out, array_refs: &mut array_refs };
+            if let Some(workspace) = workspace::current() {
+                let ending = Ending { workspace, disk: self.disk, is_last: true };
+                self.end_task_in_workspace(ending, &current, &mut ended, buffers, executor);
+            }
+            self.exit_if_subprocess_killed(executor);
+            current.end(executor);
+            self.report_late_outcome(&current, codec, ended, buffers, executor);
+        }
+        current.leave(executor);
+        executor.cell.set_idle(current.lane());
+        context::clear();
+        current.lane()
+    }
+}
