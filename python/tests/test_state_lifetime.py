@@ -200,7 +200,7 @@ def test_assignment_after_the_imports_gives_no_warning_of_values_that_always_dif
         ("config.LAYERS.append(1); import model", "model.SHAPE"),
         (
             "allhands._shipping._module_settings._checks_left = 0; config.N = 5; import model",
- "model.SIZE",,
+            "model.SIZE",
         ),
         ("import model; config.N = 5; importlib.reload(model)", "model.SIZE"),
     ],

@@ -65,8 +65,9 @@ def warn_of_lost(assignments: list[Assignment]) -> None:
         assignments.remove(assignment)
         if _digest(_follow(assignment.module, assignment.steps)) != assignment.digest:
             text = (
-                f"tasks do not get the program's setting of {assignment.text} ({assignment.place}), since "
-                "they import their modules anew. Make it in an initializer too"
+                f"tasks do not get the program's setting of {assignment.text} "
+                f"({assignment.place}), since they import their modules anew. Make it in an "
+                "initializer too"
             )
             warnings.warn(text, RuntimeWarning, stacklevel=1)
 

@@ -285,10 +285,9 @@ class Caller:
             if self._has_modules and self._reload_count != now.surroundings.reload_count:
                 self.take_process_settings()
                 modules = _module_settings.snapshot_modules(self.is_like_fork)
-                has_assignments = self.is_like_fork or self._is_unported
-                assignments = (
-                    _assignments.find(is_spawned=not self.is_like_fork) if has_assignments else []
-                )
+                assignments = []
+                if self.is_like_fork or self._is_unported:
+                    assignments = _assignments.find(is_spawned=not self.is_like_fork)
                 settings = modules, self._process_settings, assignments
                 self._settings = [pack(settings, Arrays(), SETTINGS_BYTES_MAX)]
                 self._reload_count = now.surroundings.reload_count
