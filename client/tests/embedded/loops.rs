@@ -81,7 +81,7 @@ pub(crate) fn captured_length(parallel: &Parallel, bytes: usize, item: &str) -> 
 fn captured_value_may_be_a_large_vector_or_set() {
     let prices = vec![1.5f64; 1_000_000];
     let names: BTreeSet<String> = (0..200_000).map(|n| format!("name {n}")).collect();
-    for parallel in [Parallel::new(), Parallel::new().max_nbytes(None)] {
+    for parallel in [Parallel::new(), Parallel::new().max_nbytes(None), Parallel::new().n_jobs(1)] {
         let asked = ["name 7", "nobody"].map(String::from).into_dist_iter().with_options(parallel);
         let price = capture!([prices, names] |name: String| {
             names.contains(&name).then(|| prices[name.len()])

@@ -1,6 +1,5 @@
 //! Tests of `n_jobs(1)`, which runs tasks on the caller's thread.
 
-use crate::iter::IntoDistIterator as _;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,10 +21,6 @@ fn sequential_run_returns_results_in_input_order() {
     assert_eq!(inline().run((0..5).map(delayed(square))).unwrap(), [0, 1, 4, 9, 16]);
     assert!(inline().run(Vec::<Delayed<u64>>::new()).unwrap().is_empty());
     assert_eq!(inline().run(borrowed(["a", "bcd"]).delayed(str::len)).unwrap(), [1, 3]);
-    let table = vec![10u64, 20, 30];
-    let places = [2usize, 0].into_dist_iter().with_options(inline());
-    let found = places.map(crate::capture!([table] | at | table[at]));
-    assert_eq!(found.collect::<Vec<_>>().unwrap(), [30, 10]);
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Tests of the whole client: the caller's thread, the session's thread and the protocol.
 
-use crate::iter::IntoDistIterator as _;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -331,16 +330,6 @@ fn error_of_a_failed_run_includes_the_results_finished_so_far() {
     assert!(matches!(error, TryError::Failed { error: Odd(1), .. }), "{error}");
     let error = parallel.fail_after(2).run([3, 3, 4].into_iter().map(delayed(fails_at_three)));
     assert!(error.unwrap_err().to_string().starts_with("2 tasks failed"));
-}
-
-#[test]
-fn loop_passes_its_captured_value_to_every_task() {
-    let cluster = cluster(Manner::default());
-    let parallel = Parallel::new().on(&cluster);
-    let table: Vec<u64> = (0..100).map(square).collect();
-    let places = (0..100usize).into_dist_iter().with_options(parallel);
-    let found = places.map(crate::capture!([table] | at | table[at]));
-    assert_eq!(found.collect::<Vec<_>>().unwrap(), table);
 }
 
 #[test]
