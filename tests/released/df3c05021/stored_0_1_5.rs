@@ -32,6 +32,11 @@ fn cached_word(word: &str) -> (String, u64) {
     (word.to_owned(), now())
 }
 
+/// With a closure in its place, the keys would change with each build.
+fn sevens(length: usize) -> Vec<u64> {
+    vec![7; length]
+}
+
 /// A cached function, and a named run of each kind: of calls, of borrowed items, and a reduction with captured values.
 fn cached() -> Result<(), Failure> {
     // The working directory is part of a named run's keys.
@@ -42,7 +47,7 @@ fn cached() -> Result<(), Failure> {
     }
     println!("{:?}", cached_word::call("hands")?);
     println!("{:?}", named("words").run(borrowed(["all", "hands"]).delayed(|word| (word.len(), now())))?);
-    let (step, table) = (3_u64, PerProcess::new(2, |length: usize| vec![7_u64; length]));
+    let (step, table) = (3_u64, PerProcess::new(2, sevens));
     let stamps = (0..20_u64).into_dist_iter().with_options(named("reduced")).map(capture!([step, table] |n| vec![(n * step + table[1], now())]));
     println!("{:?}", stamps.reduce_with(|a, b| [a, b].concat())?);
     Ok(())
