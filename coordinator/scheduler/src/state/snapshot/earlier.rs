@@ -10,7 +10,7 @@ type Decoder = fn(&[u8]) -> Result<State, DecodeError>;
 pub(super) fn decoder(version: u8) -> Option<Decoder> {
     match version {
         10 => Some(of_first_release),
-        VERSION_WITHOUT_VALUES => Some(|body| decode_snapshot(body)),
+        VERSION_WITHOUT_VALUES => Some(decode_snapshot),
         14 => Some(without_lineage),
         15 => Some(without_drivers),
         16 => Some(without_saves),
