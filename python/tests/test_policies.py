@@ -274,7 +274,7 @@ def test_task_decorator_works_on_methods():
     assert parallel(Shop(5).total, [1])[0][0] == 5
 
 
-def test_task_method_accepts_an_explicit_self():
+def test_task_method_may_get_its_own_object_as_an_argument():
     class Shop:
         @allhands.task
         def count(self, *items):
@@ -285,9 +285,9 @@ def test_task_method_accepts_an_explicit_self():
             return self is other
 
     shop = Shop()
-    assert shop.count(shop, 1, 2) == shop.count(1, 2) == 2
+    assert shop.count(shop, 1) == shop.count(1, 2) == 2
     assert shop.is_same(shop)
-    assert not shop.is_same(Shop(), shop)
+    assert not shop.is_same(Shop())
 
 
 def test_postponed_call_is_replaced_by_a_newer_call_with_the_same_defer_option():
