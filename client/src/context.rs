@@ -8,8 +8,9 @@ use std::time::Instant;
 
 use allhands_calls::limits::truncate_reason;
 use allhands_common::id::{AttemptId, JobId, TaskId};
+use allhands_common::log_level::Level;
 use allhands_common::policy::GROUP_NAME_BYTES_MAX;
-use allhands_common::wire::note::{Level, Line};
+use allhands_common::wire::note::Line;
 use allhands_executor::tasks::{self, TaskToken};
 use allhands_session::listeners;
 

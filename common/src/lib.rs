@@ -16,6 +16,7 @@ pub mod bulk;
 pub mod caching;
 pub mod chain;
 pub mod codec;
+pub mod credential;
 pub mod execution;
 pub mod failure;
 pub mod findings;
@@ -26,6 +27,7 @@ pub mod hex;
 pub mod id;
 pub mod limit;
 pub mod lineage;
+pub mod log_level;
 pub mod named_fields;
 #[cfg(feature = "net")]
 pub mod net;

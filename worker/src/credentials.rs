@@ -5,8 +5,8 @@ use std::io;
 use std::time::Duration;
 
 use allhands_agent::SpawnParams;
+use allhands_common::credential::Credential;
 use allhands_common::net::random;
-use allhands_common::wire::driver::Credential;
 use allhands_common::wire::worker::FromWorker;
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::timeout;

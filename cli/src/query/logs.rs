@@ -92,7 +92,8 @@ impl Display for LogsView {
 #[cfg(test)]
 mod tests {
     use allhands_common::id::{BatchId, Term};
-    use allhands_common::wire::note::{Level, Note};
+    use allhands_common::log_level::Level;
+    use allhands_common::wire::note::Note;
 
     use super::*;
 

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use allhands_calls::caller_span::CallerSpan;
 use allhands_calls::event::Event;
 use allhands_common::id::TaskId;
-use allhands_common::wire::note::{Level, Line, Note, PRINTED_FIELD, TaskMessage};
+use allhands_common::log_level::Level;
+use allhands_common::wire::note::{Line, Note, PRINTED_FIELD, TaskMessage};
 use allhands_os::printer::{Piece, Printer};
 use allhands_os::sync::Mutex;
 

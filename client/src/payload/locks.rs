@@ -124,10 +124,8 @@ mod tests {
     use std::any::type_name;
     use std::cell::RefCell;
     use std::marker::PhantomData;
-    use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
-
-    use allhands_os::sync::{Mutex, RwLock};
+    use std::sync::{Arc, Mutex, RwLock};
 
     use super::has_interior_mutability;
 

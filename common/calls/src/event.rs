@@ -6,7 +6,8 @@
 pub mod filter;
 
 use allhands_common::codec;
-use allhands_common::wire::note::{EVENT_FIELD, LINE_BYTES_MAX, Level, Line};
+use allhands_common::log_level::Level;
+use allhands_common::wire::note::{EVENT_FIELD, LINE_BYTES_MAX, Line};
 use serde::{Deserialize, Serialize};
 
 /// The most bytes of a line that an event may take. The text gets the rest.

@@ -3,9 +3,9 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use crate::credential::Credential;
 use crate::named_fields::named_fields;
 use crate::path::PathBytes;
-use crate::wire::driver::Credential;
 
 /// The subdirectory of the workspace that stands for `/`.
 pub const WORKSPACE_ROOT: &str = "root";

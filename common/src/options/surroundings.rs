@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use crate::blob::BlobRef;
 use crate::function::FunctionName;
 use crate::id::SessionId;
+use crate::log_level::Level;
 use crate::named_fields::named_fields;
 use crate::path::PathBytes;
-use crate::wire::note::Level;
 
 /// Pairs of name and value. If a name occurs twice, the later value counts.
 pub type Variables = Vec<(String, String)>;

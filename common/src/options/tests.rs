@@ -6,10 +6,10 @@ use super::released::{RawVariables, surroundings_digest};
 use super::surroundings::{CommandLine, FolderEpoch, InitializerArguments, LogLevels};
 use super::*;
 use crate::codec;
+use crate::log_level::Level;
 use crate::named_fields::FieldMap;
 use crate::path::PathBytes;
 use crate::sorted::SortedMap;
-use crate::wire::note::Level;
 
 const ID: &str = "abababababababababababababababababababababababababababababababab";
 
@@ -87,7 +87,7 @@ fn released_batch() -> Variables {
         ("ALLHANDS_LIBRARY_PATH", "/a:/b"),
         ("ALLHANDS_STACK", "8388608"),
         ("ALLHANDS_COMMAND_LINE", "@2000"),
-        ("ALLHANDS_SESSION", &format!("{ID} detached")),
+        ("ALLHANDS_SESSION", &format!("{} detached", &ID[..32])),
         ("ALLHANDS_LOG", "debug off 2"),
         ("ALLHANDS_GIVEN", ID),
         ("ALLHANDS_INITIALIZER", "aa-bb 0 4096 0102 <a as b>::c"),
@@ -139,7 +139,7 @@ fn other_spellings_of_released_variables_are_read_and_written() {
         ("ALLHANDS_ISOLATION", "job"),
         ("ALLHANDS_DIRECTORY_HEX", "2f636166e9"),
         ("ALLHANDS_COMMAND_LINE", "610062"),
-        ("ALLHANDS_SESSION", ID),
+        ("ALLHANDS_SESSION", &ID[..32]),
         ("ALLHANDS_LOG", "trace warn 0"),
         ("ALLHANDS_INITIALIZER", &format!("s 1 2 @{ID}0900000000000000 load")),
     ] {

@@ -1,13 +1,12 @@
 //! The messages about *drivers*. A driver is the task in which `allhands run` has a whole program
 //! run. It is the only task that a detached job starts with, and it holds no slot.
 //!
-//! The program opens sessions like any other, with a [`Credential`] for one attempt. Its output
-//! goes through the log, in [printouts](super::printout).
+//! The program opens sessions like any other, with a [credential](crate::credential) for one
+//! attempt. Its output goes through the log, in [printouts](super::printout).
 
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -51,34 +50,6 @@ pub struct Grant {
 /// asked for the blobs of the owner's other programs, and so learn their ids.
 pub fn holder_name(job: JobId) -> String {
     format!("program of job {job}")
-}
-
-/// An identity with the name of a job's owner, and where to use it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Credential {
-    pub chain_pem: String,
-    pub key_pem: String,
-    pub authority_pem: Vec<u8>,
-    /// As in `ALLHANDS_CLUSTER`.
-    pub coordinators: String,
-    /// Set if an earlier attempt has started the program.
-    pub restart: Option<Restart>,
-}
-
-/// Why a program starts again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Restart {
-    /// Its worker or its driver's process was lost.
-    Interrupted,
-    /// It had ended, but its worker has not delivered its files.
-    FilesLost,
-}
-
-/// Omits the key, since messages may be logged.
-impl fmt::Debug for Credential {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Credential")
-    }
 }
 
 /// What a driver tells the leader. Sending it twice changes nothing.

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::bulk::{Bulk, HasBulk};
+use crate::credential::Credential;
 use crate::execution::{Awaited, Dependency, EarlierTries, OutcomeReply};
 use crate::failure::Cause;
 use crate::id::{AttemptId, BatchId, BlobId, BootId, CoordinatorId, JobId, TaskId, Term, WorkerId};
@@ -27,7 +28,7 @@ use crate::role::Role;
 use crate::trust::RevokedName;
 use crate::wire::data::{ADDRESSES_MAX, Holder, Node};
 use crate::wire::direct::{Arguments, WantArguments};
-use crate::wire::driver::{Credential, Grant};
+use crate::wire::driver::Grant;
 use crate::wire::history::Observation;
 use crate::wire::log_filter::{FilterAnswer, FilterQuestion};
 use crate::wire::measurement::Measurements;

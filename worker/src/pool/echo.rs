@@ -10,10 +10,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use allhands_agent::{JobClient, SpawnParams};
+use allhands_common::log_level::Level;
 use allhands_common::net::random;
 use allhands_common::wire::direct::PrintedOutput;
 use allhands_common::wire::note::{
-    HISTORY_COPY, LINE_BYTES_MAX, Level, Line, NOTES_MAX, Note, PRINTED_FIELD, TaskMessage,
+    HISTORY_COPY, LINE_BYTES_MAX, Line, NOTES_MAX, Note, PRINTED_FIELD, TaskMessage,
 };
 use allhands_variables::ALLHANDS_ECHO;
 use bytes::Bytes;

@@ -8,14 +8,14 @@ use core::str::FromStr;
 use bytes::Bytes;
 
 use crate::blob::BlobRef;
+use crate::credential::Credential;
 use crate::function::FunctionName;
+use crate::log_level::Level;
 use crate::options::surroundings::{
     CommandLine, FolderEpoch, HomePath, Initializer, InitializerArguments, LogLevels, SessionTag,
 };
 use crate::options::{CacheStep, Isolation};
 use crate::path::PathBytes;
-use crate::wire::driver::Credential;
-use crate::wire::note::Level;
 use crate::{codec, hex};
 
 /// Converts between a field and the value of its variable.

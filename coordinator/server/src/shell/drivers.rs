@@ -4,6 +4,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::chain::chain;
+use allhands_common::credential::{Credential, Restart};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::hex;
 use allhands_common::id::{JobId, SessionId, TaskId, WorkerId};
@@ -14,7 +15,7 @@ use allhands_common::time::ClusterTime;
 use allhands_common::wire::admin::AdminResponse;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::driver::{
-    Credential, DriverReport, Grant, OutputPage, PRINTOUT_BYTES_MAX, Phase, Restart, Scope,
+    DriverReport, Grant, OutputPage, PRINTOUT_BYTES_MAX, Phase, Scope,
 };
 use allhands_common::wire::saves::ProgramPage;
 use allhands_common::wire::worker::ToWorker;

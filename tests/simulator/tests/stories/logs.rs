@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use allhands_agent::{AgentEvent, ExecutorEvent};
 use allhands_common::id::{AttemptId, ExecutorId, JobId, TaskId, Term};
+use allhands_common::log_level::Level;
 use allhands_common::policy::Policy;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::note::{LOOKUPS_FIELD, Level, Line, Note, TaskMessage};
+use allhands_common::wire::note::{LOOKUPS_FIELD, Line, Note, TaskMessage};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::Action;
 

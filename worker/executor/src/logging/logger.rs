@@ -1,7 +1,7 @@
 //! The logger of an executor, for the crate `log`.
 
 use allhands_calls::event::{Callsite, Entry, Event, Value, shortened};
-use allhands_common::wire::note::Level;
+use allhands_common::log_level::Level;
 use log::kv::{self, Key, VisitSource, VisitValue};
 use log::{Log, Metadata, Record};
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use allhands_calls::event::{Callsite, Entry, Event, VALUE_BYTES_MAX, Value, shortened};
 use allhands_common::hash_map::HashMap;
-use allhands_common::wire::note::Level;
+use allhands_common::log_level::Level;
 use allhands_os::sync::{Mutex, MutexGuard};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;

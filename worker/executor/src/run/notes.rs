@@ -12,9 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use allhands_common::log_level::Level;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
-use allhands_common::wire::note::{Allowance, Level, Line, NOTES_MAX, TaskMessage};
+use allhands_common::wire::note::{Allowance, Line, NOTES_MAX, TaskMessage};
 use allhands_os::sync::{Mutex, MutexGuard};
 use rustix::process::{Pid, getpid};
 

@@ -5,10 +5,9 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
 
 use allhands_calls::lookups::Lookup;
+use allhands_common::log_level::Level;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
-use allhands_common::wire::note::{
-    LINE_BYTES_MAX, LOOKUPS_FIELD, Level, Line, NOTES_MAX, TaskMessage,
-};
+use allhands_common::wire::note::{LINE_BYTES_MAX, LOOKUPS_FIELD, Line, NOTES_MAX, TaskMessage};
 
 /// The size limit of a list. A list is sent as a log line, which also needs room for a field with
 /// the list's id.
