@@ -143,14 +143,23 @@ impl<R: DeserializeOwned> Function<R> {
         let Alias { name, waits: wait, cache, format_arguments } = alias;
         let digest = Digest(cache.as_ref().map_or(0, |cache| cache.version));
         let caching = cache.map(|Cache { namespace, max_age_ms, ignored, .. }| TaskCaching {
-            version: Version::Source,
+            version: Version::Digest,
             namespace: namespace.leak(),
             max_age_ms,
             ignored,
         });
         let name = name.leak();
-        let task =
-            Task { name, digest, options, caching, wait, path: || "", functions: &[], begin: None };
+        let task = Task {
+            name,
+            digest,
+            library: None,
+            options,
+            caching,
+            wait,
+            path: || "",
+            functions: &[],
+            begin: None,
+        };
         Self(extension::copy_with_task(self.0, task, format_arguments), PhantomData)
     }
 

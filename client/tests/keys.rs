@@ -77,10 +77,8 @@ fn identical_calls_have_the_same_cache_key() {
     assert_eq!(key(&square::delayed(3)), key(&call(square, (3,))));
     assert_eq!(parts(&square::delayed(3)).args.len(), 1, "the key should not count as an argument");
     let settings = caching(&square::delayed(3));
-    assert!(
-        settings.function.ends_with("::square") && settings.version.len() == 32,
-        "{settings:?}"
-    );
+    let version_parts = Vec::from_iter(settings.version.split('@').map(str::len));
+    assert!(settings.function.ends_with("::square") && version_parts == [32, 32], "{settings:?}");
     assert_eq!(
         (settings.namespace.as_str(), settings.max_age_ms, settings.refresh),
         ("", None, false)
@@ -253,19 +251,19 @@ fn namesakes_in_two_functions_or_blocks_have_their_own_keys() {
     assert!(keys[0] != keys[1] && !keys[..2].contains(&keys[2]));
 }
 
+#[task(cache(version = 1))]
+fn numbered(x: u64, numbers: &[f64]) -> f64 {
+    x as f64 + numbers.iter().sum::<f64>()
+}
+
 /// If the keys changed, all cached results would be lost. Modelled on joblib's
 /// `test_hashes_stay_the_same`.
 #[test]
 fn cache_keys_match_golden_values() {
-    let keys = [
-        key(&rate::delayed("EUR", 7, true)),
-        key(&square::delayed(3)),
-        key(&sum::delayed([0.5, 1.5])),
-    ];
+    let keys = [key(&rate::delayed("EUR", 7, true)), key(&numbered::delayed(3, [0.5, 1.5]))];
     let expected = [
         "175125579e3a8dbf18df5d3197f9fd3496f67e8b130194798b1990f158af4351",
-        "77945b0451e8a22bef46eac8de7c8a1a0d84fa18721c1a98e4e106a939164c45",
-        "62e2e59847b00d618b70ecaf8e0ba47aecd9887ac59503e62db36ca5d6a2571c",
+        "5836522d55f9848dc0e1b8593e213c337ed90d23b01c25139855914429023f72",
     ];
     assert_eq!(keys.map(|key| key.to_string()), expected);
 }

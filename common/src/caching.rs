@@ -17,7 +17,7 @@ pub use crate::id::CacheKey;
 pub struct Caching {
     /// The name under which users see and clear the function's results.
     pub function: String,
-    /// A digest of the function's source, or a version given by its author.
+    /// Identifies the code that the function can run, or is a version given by its author.
     pub version: String,
     /// Results of another namespace are never used.
     pub namespace: String,

@@ -10,6 +10,7 @@
 
 mod attribute;
 mod capture;
+mod compilation;
 mod digest;
 mod entry_point;
 mod signature;
@@ -61,7 +62,7 @@ use quote::quote;
 /// | `codec = "bincode"`, `"cbor"` | accepted, and without effect: one encoding carries every type | |
 /// | `wait`, `wait(x, y)` | starts when the executions in its parameters have ended | at once |
 /// | `cache` | caches the results: see below | each call runs |
-/// | `depends_on(f, g)` | adds these tasks' source to this one's digest | none |
+/// | `depends_on(f, g)` | with a `version`: an edit to these tasks also makes a new version | none |
 /// | `crate = path` | the path of the crate `allhands` | `::allhands` |
 ///
 /// * `when` takes a `fn(&E) -> bool` on the error, or a `fn(&str) -> bool` on its text.
@@ -112,19 +113,22 @@ use quote::quote;
 /// |---|---|---|
 /// | `max_age = "1h"` | older results are recomputed | any age |
 /// | `ignore(x, y)` | these parameters are left out of the key | all count |
-/// | `version = n` | the function's version, instead of its source digest | the digest |
-/// | `key = "program"` | each build is a new version: for code with many helpers | the digest |
+/// | `version = n` | results are kept until you change this number, whatever the code is | see below |
+/// | `key = "program"` | each build of the program has its own results, also for a function in a library | see below |
 /// | `namespace = "..."` | results in other namespaces are not used | one for all |
 ///
-/// # The source digest
+/// # When the code changes
 ///
-/// The digest covers the function's tokens, without comments and whitespace. It also covers the
-/// values of the function's `cfg`s, and the files and environment variables that the body includes
-/// at compile time. Called functions are covered only if they are tasks listed in `depends_on`.
+/// A function in a library crate keeps its results until Cargo compiles that library again, so an
+/// edit to a binary loses none, and binaries share them. A function in a binary has new results
+/// with each build of the program. So does a generic function, a call with an initializer, and any
+/// function of a program that collects items from all its crates, as `typetag` does.
 ///
-/// Any change to the function causes one recomputation, even if the result stays the same. A change
-/// outside the function is not detected, unless it changes how serde serialises the argument or
-/// result types.
+/// For that, each compilation of a library gets a random id. A library with a cached function thus
+/// does not compile to the same bytes twice, unless the function has a `version` or a `key`.
+///
+/// `depends_on` compares the tokens of the named tasks, without comments and whitespace. It also
+/// covers the values of their `cfg`s, and the files and variables that they include at compile time.
 #[proc_macro_attribute]
 pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
     let item = Tokens::from(item);

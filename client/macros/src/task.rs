@@ -9,8 +9,8 @@ use syn::spanned::Spanned;
 use syn::{Attribute, GenericParam, Generics, Ident, ItemFn, Type, WherePredicate, parse_quote};
 
 use crate::attribute::TaskAttribute;
-use crate::digest;
 use crate::signature::{self, Parameter};
+use crate::{compilation, digest};
 
 /// Returns the items to add beside the function.
 pub(crate) fn expand(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
@@ -109,6 +109,15 @@ impl TaskGenerator<'_> {
         let options = attribute.quote_call_options(private, output);
         let caching = attribute.quote_caching(private, *ignored);
         let begin = self.quote_async_begin();
+
+        // The instances of a generic function contain the code of their callers' types.
+        let follows_code = attribute.cache.as_ref().is_some_and(|cache| cache.follows_code());
+        let library = if follows_code && !self.is_generic() {
+            compilation::quote_library_id(private)
+        } else {
+            quote!(::core::option::Option::None)
+        };
+
         // A generic function has no single type id: its instances are known only where it is
         // called.
         let function = (!self.is_generic()).then(|| quote!(#private::type_id_of(&#name)));
@@ -122,6 +131,7 @@ impl TaskGenerator<'_> {
             static __ALLHANDS_TASK: #private::Task = #private::Task {
                 name: #full_name,
                 digest: <#name as #private::Source>::DIGEST,
+                library: #library,
                 options: #options,
                 caching: #caching,
                 wait: #wait,

@@ -11,6 +11,7 @@ use std::sync::{LazyLock, OnceLock};
 
 use allhands_calls::command_line;
 use allhands_common::blob::Manifest;
+use allhands_common::options::surroundings::Build;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::sync::Mutex;
@@ -142,16 +143,27 @@ impl Executable {
 }
 
 /// Returns an id for this build. It is the executable's content hash, combined with the hashes of
-/// the program's shared libraries, if any. The files are read only once.
+/// the program's shared libraries, if any.
 pub fn own_build_id() -> Option<ProgramId> {
-    static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
+    own_build().map(|build| build.program)
+}
+
+/// Identifies this build. The files are read only once.
+pub fn own_build() -> Option<Build> {
+    static BUILD: LazyLock<Option<Build>> = LazyLock::new(|| {
         let _progress = Progress::begin("reading this program");
         let of_file = |path: &Path| Some(id_of(&manifest_of(&File::open(path).ok()?).ok()?));
-        libraries::non_system().iter().try_fold(of_file(OWN_EXECUTABLE.as_ref())?, |id, library| {
-            Some(ProgramId(blake3::keyed_hash(&id.0, &of_file(library)?.0).into()))
-        })
+
+        let program = of_file(OWN_EXECUTABLE.as_ref())?;
+        let mut build = Build { program, shared_libraries: [0; 32] };
+        for library in libraries::non_system() {
+            let ProgramId(library) = of_file(library)?;
+            build.program = ProgramId(blake3::keyed_hash(&build.program.0, &library).into());
+            build.shared_libraries = blake3::keyed_hash(&build.shared_libraries, &library).into();
+        }
+        Some(build)
     });
-    *ID
+    *BUILD
 }
 
 fn memory_file(bytes: &[u8]) -> io::Result<File> {

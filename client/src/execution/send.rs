@@ -8,7 +8,6 @@ use allhands_calls::keep_alive::KeepAlives;
 use allhands_calls::promise::Promise;
 use allhands_calls::submission::{BatchingKey, Submission};
 use allhands_common::segment::argument_tag;
-use allhands_executor::environment;
 use allhands_os::env_snapshot::SnapshotId;
 use allhands_protocol::JobKind;
 use bytes::Bytes;
@@ -19,6 +18,7 @@ use crate::error::{
 };
 use crate::function::call::{Call, CallOverrides};
 use crate::function::entry::Entry;
+use crate::function::registry::code::program_surroundings;
 use crate::prepare::{Offloader, PreparedCall, caller_of};
 
 /// An argument above this size is stored as a blob instead of being sent inline. `Parallel` has the
@@ -106,7 +106,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         base.map(|base| base.batch_options.surroundings.trees.clone()).unwrap_or_default();
     plane.map_or(Ok(()), |plane| plane.prepare_batch_trees(&mut trees))?;
     let spec = || {
-        let mut spec = call.batch_spec(name, environment::of_this_program(plane.is_some()));
+        let mut spec = call.batch_spec(name, program_surroundings(plane.is_some()));
         spec.options.surroundings.trees.clone_from(&trees);
         spec
     };

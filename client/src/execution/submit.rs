@@ -12,7 +12,7 @@ use super::{Execution, UntypedExecution, cache_hit};
 use crate::cluster::Cluster;
 use crate::env_settings;
 use crate::error::{Result, RunFailure, job_request_error};
-use crate::function::call::{Call, inherited_inputs};
+use crate::function::call::{Call, adopt_results, inherited_inputs, inherits_initializer};
 use crate::function::delayed::Delayed;
 use crate::payload::Codec;
 
@@ -114,6 +114,7 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExec
     }
     let bound_cluster = call.take_cluster();
     let on = on.or(bound_cluster.as_ref());
+
     let settings = env_settings::at_startup();
     if !settings.is_empty() && call.overrides().is_none_or(|patch| patch.parallel_options.is_none())
     {
@@ -121,13 +122,28 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExec
         let base = settings.for_single_call(&cluster, call.arguments.cache_key().is_some())?;
         call.overrides_mut().parallel_options = Some(Arc::new(base));
     }
+
     if call.arguments.cache_key().is_some() && call.codec() == Codec::Described {
         let base = call.overrides().and_then(|patch| patch.parallel_options.as_deref());
+        let has_initializer = inherits_initializer()
+            || base.is_some_and(|base| base.batch_options.surroundings.initializer.is_some());
         if let Some(inputs) = base.map_or_else(inherited_inputs, |base| base.inputs_digest) {
             call.add_to_cache_key(&inputs);
         }
+        if has_initializer {
+            call.tie_to_build();
+        }
+
+        if !executor::is_executor() {
+            let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
+            call.tell_of_other_code(&cluster).map_err(into_error)?;
+            if call.may_adopt() {
+                adopt_results(std::slice::from_mut(&mut call), &cluster).map_err(into_error)?;
+            }
+        }
     }
     call.validate_cached_result(on);
+
     let stale_check = StaleCheck::for_call(&call);
     if executor::is_executor() {
         return Ok(UntypedExecution {

@@ -5,12 +5,14 @@
 
 mod key;
 mod options;
+mod other_code;
 mod patch;
 mod validation;
 
-pub(crate) use key::{InputsDigest, inherited_inputs};
+pub(crate) use key::{InputsDigest, inherited_inputs, inherits_initializer};
 pub use options::{CallOptions, CallResources, TaskResources};
 pub(crate) use options::{ceil_millis, check_group_name};
+pub(crate) use other_code::{adopt_results, resume_setting};
 pub use patch::BatchContext;
 pub(crate) use patch::{CallOverrides, ParallelOptions};
 pub(crate) use validation::{CacheValidator, find_cached_results, validate_cached_results};
@@ -69,6 +71,8 @@ struct RareFields {
     cluster: Option<Cluster>,
     /// Decides whether a cached result may be used.
     cache_validator: Option<CacheValidator>,
+    /// Set if the call may take a result that other code has computed.
+    key_parts: Option<other_code::KeyParts>,
     /// The digest that earlier releases gave an interpreter's call, if it differs.
     legacy_digest: Option<[u8; 32]>,
 }
@@ -168,10 +172,11 @@ impl Call {
         if let Err(error) = put(&mut writer) {
             return self.set_encode_error(&error);
         }
-        if let Err(error) =
-            key::set_cache_key(self.entry, cached, referenced::argument_mask(), put, arguments)
-        {
-            self.rare_fields_mut().encode_error = Some(error);
+
+        match key::set_cache_key(self.entry, cached, referenced::argument_mask(), put, arguments) {
+            Ok(None) => {}
+            Ok(parts) => self.rare_fields_mut().key_parts = parts,
+            Err(error) => self.rare_fields_mut().encode_error = Some(error),
         }
     }
 
@@ -202,7 +207,10 @@ impl Call {
         if extra.encode_error.is_none() {
             let named = referenced::argument_mask_of(&extra.dependencies);
             let write = || key::set_cache_key(self.entry, cached, named, put, &mut self.arguments);
-            extra.encode_error = referenced::collect_executions(write).0.err();
+            match referenced::collect_executions(write).0 {
+                Ok(parts) => extra.key_parts = parts,
+                Err(error) => extra.encode_error = Some(error),
+            }
         }
         extra.overrides.cache_settings = Some(Arc::clone(cached));
     }
@@ -250,6 +258,11 @@ impl Call {
     pub(crate) fn add_to_cache_key(&mut self, inputs: &InputsDigest) {
         if let Some(key) = self.arguments.cache_key() {
             self.set_key_digest(inputs.mix_into(key));
+        }
+        if self.may_adopt()
+            && let Some(parts) = &mut self.rare_fields_mut().key_parts
+        {
+            parts.inputs = Some(*inputs);
         }
     }
 

@@ -5,6 +5,7 @@
 //! `FunctionState`, so consecutive calls of one function cost one pointer comparison each.
 
 mod cached;
+pub(crate) mod code;
 mod state;
 
 pub(crate) use cached::CacheSettings;
@@ -29,6 +30,9 @@ pub struct Task {
     pub name: &'static str,
     /// The digest of the function's source code.
     pub digest: Digest,
+    /// Identifies the compilation of the library that has the function, if its results depend on
+    /// that alone.
+    pub library: Option<Digest>,
     /// The options in the attribute.
     pub options: CallOptions,
     /// The settings from `cache` or `cache(...)` in the attribute. `None` if results are not
@@ -60,8 +64,10 @@ pub struct TaskCaching {
 /// How the cache tells versions of a function apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
-    /// The version is the digest of the function's source code.
-    Source,
+    /// The version is all the code that the function can run: its library, or else the build.
+    Code,
+    /// The version is the task's digest, which an interpreter has computed.
+    Digest,
     /// An explicit version.
     Number {
         /// The number in the attribute, as in `version = 2`.

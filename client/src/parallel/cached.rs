@@ -16,7 +16,7 @@ use super::run::Run;
 use crate::error::{PartialOutcomes, Result, RunError, RunFailure, TaskErrorKind};
 use crate::execution::UntypedExecution;
 use crate::execution::stale::recompute;
-use crate::function::call::{Call, InputsDigest, ParallelOptions};
+use crate::function::call::{Call, InputsDigest, ParallelOptions, inherits_initializer};
 use crate::payload::{Codec, DecodeFn};
 
 /// The state of one run's cached calls.
@@ -89,6 +89,9 @@ impl CachedCalls {
         }
         if let Some(digest) = self.settings_digest().map_err(RunFailure::Cluster)? {
             call.add_to_cache_key(&digest);
+        }
+        if self.initializer_digest.is_some() || inherits_initializer() {
+            call.tie_to_build();
         }
         if call.may_be_stale() {
             self.add_stale_check(call, index, inbox);

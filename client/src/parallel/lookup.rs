@@ -1,5 +1,5 @@
-//! Sends the calls that need a cache lookup first: calls with `cache_validation`, and calls of a
-//! resumed run that has earlier results.
+//! Sends the calls that need a cache lookup first: calls with `cache_validation`, calls that may
+//! take the results of other code, and calls of a resumed run that has earlier results.
 //!
 //! A lookup costs a round trip, so it should cover many calls. But waiting to collect calls could
 //! delay them indefinitely, because the source may block. So a second thread queries the cache for
@@ -14,7 +14,7 @@ use allhands_calls::inbox::WaitCondition;
 use super::previous_results::KeyedCall;
 use super::run::{AppendStatus, Run, check_in_parallel};
 use crate::error::RunFailure;
-use crate::function::call::{Call, validate_cached_results};
+use crate::function::call::{Call, adopt_results, validate_cached_results};
 
 /// The maximum number of calls that one lookup thread handles. Their cache keys take 128 KiB.
 pub(super) const LOOKUP_CALLS_MAX: usize = 4096;
@@ -29,6 +29,7 @@ impl Run {
     pub(super) fn needs_lookup(&mut self, call: &Call) -> bool {
         let keys = self.resume_keys.as_mut().zip(self.backend.cluster());
         call.active_cache_validator().is_some()
+            || call.may_adopt()
             || keys.is_some_and(|(keys, cluster)| keys.previous_results.may_have_results(cluster))
     }
 
@@ -127,6 +128,9 @@ impl Run {
         }
         // If one call was rejected, still send the calls before it.
         calls.truncate(ready);
+        if let Some(cluster) = self.backend.cluster() {
+            adopt_results(&mut calls, cluster)?;
+        }
         validate_cached_results(&mut calls, self.backend.cluster());
         let mut unsent = 0;
         for call in &mut calls {

@@ -25,7 +25,7 @@ use super::resume::occurrence_key;
 use super::{Options, Parallel, file_lists};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
-use crate::function::call::{Call, find_cached_results};
+use crate::function::call::{Call, find_cached_results, resume_setting};
 use crate::function::registry::CacheSettings;
 use crate::payload::Arguments;
 
@@ -210,16 +210,7 @@ impl PreviousResults {
     /// Whether to use other builds' results. `None` if neither the program nor `ALLHANDS_RESUME`
     /// has chosen.
     fn any_build_setting(&self) -> Result<Option<bool>, RunFailure> {
-        let variable = std::env::var_os(ALLHANDS_RESUME).filter(|it| !it.is_empty());
-        match variable.filter(|_| self.resume_any_build.is_none()) {
-            None => Ok(self.resume_any_build),
-            Some(it) if it == "any-build" => Ok(Some(true)),
-            Some(it) if it == "this-build" => Ok(Some(false)),
-            Some(_) => Err(RunFailure::InvalidOption(
-                "the variable ALLHANDS_RESUME must be `any-build`, to use the results of other \
-                 builds of this program, or `this-build`",
-            )),
-        }
+        self.resume_any_build.map_or_else(resume_setting, |any| Ok(Some(any)))
     }
 
     /// Returns the age in milliseconds of the result under each key, or `None` where the result is

@@ -23,7 +23,6 @@ use allhands_common::id::WorkerId;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
-use allhands_executor::environment;
 use allhands_session::data_plane::trees::late_files::{LateFiles, Writers};
 use allhands_session::plan;
 use bytes::Bytes;
@@ -37,6 +36,7 @@ use super::resume::NamedRunKeys;
 use crate::error::{PartialOutcomes, RunError, RunFailure, batch_end_error};
 use crate::function::call::{Call, CallOptions, CallOverrides};
 use crate::function::entry::Entry;
+use crate::function::registry::code::program_surroundings;
 use crate::function::registry::function_spec;
 use crate::indices::CallIndices;
 use crate::payload::Codec;
@@ -214,7 +214,7 @@ impl Run {
             .map_err(unreadable)?;
         batch_options.surroundings.inputs_digest =
             cached_calls.digest_for_tasks().map_err(unreadable)?;
-        batch_options.inherit(&environment::of_this_program(is_remote).into());
+        batch_options.inherit(&program_surroundings(is_remote).into());
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { call_options, batch_options, name, batch_context });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
@@ -322,6 +322,9 @@ impl Run {
     ) -> Result<(), RunFailure> {
         if call.arguments.has_cache_key() {
             self.cached_calls.prepare_call(call, index, &self.inbox)?;
+            if let Some(cluster) = self.backend.cluster() {
+                call.tell_of_other_code(cluster)?;
+            }
         }
         if let Some(keys) = &mut self.resume_keys {
             keys.assign_key(call, &self.defaults.batch_context.label, index)?;

@@ -37,13 +37,13 @@ fn library(name: &str) -> PathBuf {
 }
 
 /// Compiles the test programs with `rustc`.
-struct Compiler {
+pub(crate) struct Compiler {
     libraries: Vec<(&'static str, PathBuf)>,
-    out: tempfile::TempDir,
+    pub(crate) out: tempfile::TempDir,
 }
 
 impl Compiler {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let libraries = ["allhands", "anyhow", "serde", "tokio"].map(|name| (name, library(name)));
         Self { libraries: libraries.to_vec(), out: tempfile::tempdir().unwrap() }
     }
@@ -52,7 +52,7 @@ impl Compiler {
         self.rustc(source).output().unwrap()
     }
 
-    fn rustc(&self, source: &Path) -> Command {
+    pub(crate) fn rustc(&self, source: &Path) -> Command {
         let deps = self.libraries[0].1.parent().unwrap();
         let mut rustc = Command::new("rustc");
         rustc.arg(source).args(["--edition=2024", "--error-format=json", "-Cdebuginfo=0"]);
@@ -66,7 +66,7 @@ impl Compiler {
 }
 
 /// The compiler's messages, without excerpts from our own sources.
-fn diagnostics(output: &Output) -> String {
+pub(crate) fn diagnostics(output: &Output) -> String {
     let mut text = String::new();
     for line in String::from_utf8_lossy(&output.stderr).lines() {
         let Ok(message) = serde_json::from_str::<Value>(line) else { continue };

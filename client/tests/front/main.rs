@@ -2,6 +2,7 @@
 //! resolved by name, run and decoded, as a client and its executor would do.
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
+mod cached_code;
 mod compiler;
 mod without_init;
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::function::FunctionName;
-use crate::id::SessionId;
+use crate::id::{ProgramId, SessionId};
 use crate::log_level::Level;
 use crate::named_fields::named_fields;
 use crate::path::PathBytes;
@@ -48,6 +48,8 @@ named_fields! {
         /// A digest of the call's variables, files and initializer, for the cache keys of the calls
         /// that its tasks make.
         pub inputs_digest: Option<[u8; 32]>,
+        /// For the same keys, if the program is in Rust and has a cached function.
+        pub build: Option<Build>,
         pub initializer: Option<Initializer>,
         pub python: Python,
         /// The encoded plan by which a worker starts the tools of `run` and `parallel`.
@@ -176,6 +178,15 @@ pub struct LogLevels {
     /// How often the program's filter has changed. Executors keep what they learn of it, so a
     /// changed filter needs new executors.
     pub filter_changes: u32,
+}
+
+/// Identifies the machine code of a Rust program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Build {
+    /// A hash of the executable and its shared libraries, without those of the system.
+    pub program: ProgramId,
+    /// A hash of those libraries alone.
+    pub shared_libraries: [u8; 32],
 }
 
 /// The call of a Rust function that prepares each process.

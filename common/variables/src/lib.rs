@@ -88,9 +88,9 @@ table! {
         ///
         /// Default: all slots
         ALLHANDS_N_JOBS,
-        /// Rust only: `any-build` lets a named run use
-        /// [results of other builds](../guides/rust/resume.md#after-you-change-the-program), and
-        /// `this-build` silences the notice about them
+        /// `any-build` lets cached functions and named runs use
+        /// [results of other code](../concepts/cache.md#results-of-other-code), and `this-build`
+        /// silences the notice about them
         ALLHANDS_RESUME,
     }
 

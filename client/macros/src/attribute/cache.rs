@@ -24,6 +24,11 @@ pub(crate) struct CacheOptions {
 }
 
 impl CacheOptions {
+    /// Whether the attribute leaves it to us to tell versions apart.
+    pub(crate) const fn follows_code(&self) -> bool {
+        self.version.is_none() && !self.is_keyed_by_program
+    }
+
     pub(crate) fn parse(meta: &ParseNestedMeta<'_>) -> syn::Result<Self> {
         let span = meta.path.span();
         let mut options = Self {
@@ -98,7 +103,7 @@ impl CacheOptions {
                 quote!(#private::Version::Number { number: #number, depends_on: #depends_on })
             }
             None if self.is_keyed_by_program => quote!(#private::Version::Program),
-            None => quote!(#private::Version::Source),
+            None => quote!(#private::Version::Code),
         };
         let namespace = self.namespace.as_ref().map_or_else(String::new, LitStr::value);
         let max_age_ms = quote_option(self.max_age_ms.map(|n| quote!(#n)));
@@ -118,7 +123,7 @@ fn parse_key(part: &ParseNestedMeta<'_>) -> syn::Result<bool> {
         _ => Err(syn::Error::new(
             what.span(),
             "`key` accepts only \"program\", which invalidates cached results when any part of \
-             the program changes, not just the task's source",
+             the program changes, also outside the task's library",
         )),
     }
 }

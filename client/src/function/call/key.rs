@@ -3,10 +3,12 @@
 //! argument whose canonical form loses information.
 
 use allhands_common::caching::CacheKey;
+use allhands_common::options::process::surroundings;
 use allhands_common::sorted::SortedMap;
 use allhands_executor as executor;
 use allhands_session::data_plane::trees::{Check, NamedPaths, resolved};
 
+use super::other_code::{self, KeyParts};
 use super::{EncodeArguments, argument_error};
 use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, TASKS};
@@ -20,6 +22,11 @@ pub(crate) struct InputsDigest(blake3::Hash);
 /// In a task, the digest that it inherits from its caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
     executor::tasks::inputs_digest().map(|bytes| InputsDigest(bytes.into()))
+}
+
+/// Whether this is a task whose calls inherit an initializer.
+pub(crate) fn inherits_initializer() -> bool {
+    executor::is_executor() && surroundings().initializer.is_some()
 }
 
 impl InputsDigest {
@@ -71,9 +78,20 @@ impl InputsDigest {
     }
 }
 
-fn extend_key(key: CacheKey, more: &[u8]) -> CacheKey {
+pub(super) fn extend_key(key: CacheKey, more: &[u8]) -> CacheKey {
     let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call with more");
     CacheKey(hasher.update(&key.0).update(more).finalize().into())
+}
+
+/// The key of a call, before its other inputs are mixed in.
+pub(super) fn of_call(
+    entry: &Entry,
+    cached: &CacheSettings,
+    canonical_arguments: &[u8],
+    arguments: &Arguments,
+) -> CacheKey {
+    let key = cached.cache_key(canonical_arguments);
+    extend_for_lossy_arguments(key, entry, arguments, cached.ignored_arguments_mask)
 }
 
 /// Extends `key` with the full encoding of each argument whose compact form loses information.
@@ -102,30 +120,33 @@ fn extend_for_lossy_arguments(
 /// Sets the cache key in `arguments`. `execution_mask` has a bit for each argument that refers to
 /// an execution. The value of such an argument is not known yet, so the call gets no key unless the
 /// cache ignores that argument.
+///
+/// Returns the parts of the key, if the results of other code are wanted.
 pub(super) fn set_cache_key(
     entry: &'static Entry,
     cached: &CacheSettings,
     execution_mask: u8,
     put: EncodeArguments<'_>,
     arguments: &mut Arguments,
-) -> Result<(), ArgumentError> {
-    let mut key = None;
+) -> Result<Option<KeyParts>, ArgumentError> {
+    let (mut key, mut parts) = (None, None);
     if execution_mask & !cached.ignored_arguments_mask == 0 {
         let mut values = Arguments::for_cache_key(cached.ignored_arguments_mask);
         let mut writer = ArgWriter::new(&mut values);
         if let Err(error) = put(&mut writer) {
             return Err(argument_error(entry, writer.position(), &error));
         }
-        let of_values = cached.cache_key(values.canonical_bytes());
-        key = Some(extend_for_lossy_arguments(
-            of_values,
-            entry,
-            arguments,
-            cached.ignored_arguments_mask,
-        ));
+
+        let canonical = values.canonical_bytes();
+        key = Some(of_call(entry, cached, canonical, arguments));
+        if other_code::is_wanted(cached) {
+            parts = Some(KeyParts { canonical_arguments: canonical.to_vec(), inputs: None });
+        }
     }
+
     let position = arguments.arity() as u8;
-    arguments.set_cache_key(key).map_err(|error| argument_error(entry, position, &error))
+    arguments.set_cache_key(key).map_err(|error| argument_error(entry, position, &error))?;
+    Ok(parts)
 }
 
 /// Computes the cache key of a call from its encoded arguments. The arguments are decoded first,

@@ -7,15 +7,17 @@
 //! key      = blake3-derive-key("allhands 2026 cached call",
 //!                function | canonical form of each argument)
 //! ```
-//! `payload/canonical.rs` explains each part.
+//! `payload/canonical.rs` explains each part. Unless the attribute says otherwise, the version is
+//! `SOURCE@CODE`: the digest of the function's tokens, and the id of its [`Code`]. Releases up to
+//! 0.1.5 had only the first part.
 
 use std::sync::LazyLock;
 
 use allhands_common::caching::{CacheKey, Caching, RUN_PREFIX};
-use allhands_session::program;
 use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 
 use crate::function::entry::Entry;
+use crate::function::registry::code::{self, Code};
 use crate::function::registry::state::{FunctionState, state_of};
 use crate::function::registry::{TASKS, Task, TaskCaching, Version};
 use crate::payload::Codec;
@@ -29,8 +31,26 @@ pub(crate) struct CacheSettings {
     /// Whether a cached result must be checked against its type, because the type may change
     /// without changing the key.
     pub(crate) may_be_stale: bool,
+    /// What the results belong to. `None` if the attribute or an interpreter decides that.
+    pub(crate) code: Option<Code>,
     /// The function's hash, which is the first input of every key.
     function_hash: [u8; 32],
+    signature: Signature,
+}
+
+/// What a function's hash covers besides the names in [`Caching`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Signature {
+    /// Tells apart functions that have the same name.
+    instance: &'static str,
+    result_type: Vec<u8>,
+}
+
+impl Signature {
+    fn function_hash(&self, caching: &Caching, version: &str) -> [u8; 32] {
+        let texts = [&caching.namespace, &caching.function, version, self.instance];
+        function_hasher(texts).update(&self.result_type).finalize().into()
+    }
 }
 
 impl CacheSettings {
@@ -73,6 +93,8 @@ impl CacheSettings {
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
             ignored_arguments_mask: 0,
             may_be_stale: false,
+            code: None,
+            signature: Signature::default(),
         }
     }
 
@@ -89,20 +111,27 @@ impl CacheSettings {
         let chosen = match collision {
             KeyCollision::SamePath => Version::Program,
             KeyCollision::None | KeyCollision::SameName => {
-                declared.map_or(Version::Source, |it| it.version)
+                declared.map_or(Version::Code, |declared| declared.version)
             }
         };
+
+        let mut code = None;
         let version = match (task, chosen) {
-            (Some(task), Version::Source) => format!("{:032x}", task.digest.0),
+            (Some(task), Version::Code) => {
+                let (Code::Library(id) | Code::Build(id)) = *code.insert(code::id_of(task)?);
+                format!("{:032x}@{id:032x}", task.digest.0)
+            }
+            (Some(task), Version::Digest) => format!("{:032x}", task.digest.0),
             (_, Version::Number { number, depends_on: None }) => number.to_string(),
             (_, Version::Number { number, depends_on: Some(others) }) => {
                 format!("{number}+{:032x}", others.0)
             }
-            (None, Version::Source) | (_, Version::Program) => {
+            (None, Version::Code | Version::Digest) | (_, Version::Program) => {
                 let name = entry.name().ok()?;
-                format!("{}+{:x}", program::own_build_id()?, name.offset)
+                format!("{}+{:x}", code::this_build()?.program, name.offset)
             }
         };
+
         let function = match task {
             Some(task) => task.name.to_owned(),
             None => entry.label(),
@@ -113,19 +142,37 @@ impl CacheSettings {
             Some(task) if collision == KeyCollision::SameName => (task.path)(),
             _ => "",
         };
-        let mut hasher = function_hasher([namespace, &function, &version, instance]);
         let shape = state.result_shape(entry);
-        hasher.update(&shape.digest.to_bytes());
+        let mut result_type = Vec::from(shape.digest.to_bytes());
         if !shape.trusts_old_results && state.codec() == Codec::Described {
-            hasher.update(&[1]);
+            result_type.push(1);
         }
+        let signature = Signature { instance, result_type };
+
         let namespace = namespace.to_owned();
+        let caching = Caching { function, version, namespace, max_age_ms, refresh: false };
         Some(Self {
-            caching: Caching { function, version, namespace, max_age_ms, refresh: false },
             ignored_arguments_mask: declared.map_or(0, |declared| declared.ignored),
             may_be_stale: chosen != Version::Program && state.may_have_stale_results(entry),
-            function_hash: hasher.finalize().into(),
+            code,
+            function_hash: signature.function_hash(&caching, &caching.version),
+            signature,
+            caching,
         })
+    }
+
+    /// The settings that the same function has in another `version`.
+    pub(crate) fn in_version(&self, version: &str) -> Self {
+        Self {
+            function_hash: self.signature.function_hash(&self.caching, version),
+            caching: Caching { version: version.to_owned(), ..self.caching.clone() },
+            ..self.clone()
+        }
+    }
+
+    /// Differs between any two functions, and between their versions.
+    pub(crate) fn identity(&self) -> CacheKey {
+        self.cache_key(self.caching.version.as_bytes())
     }
 
     /// The key of a call, from its `arguments` in canonical form.
@@ -154,7 +201,7 @@ enum KeyCollision {
 impl KeyCollision {
     fn detect(task: &Task) -> Self {
         let version = |task: &Task| match task.caching.as_ref().map(|it| it.version) {
-            None | Some(Version::Source) => Err(task.digest),
+            None | Some(Version::Code | Version::Digest) => Err(task.digest),
             Some(own) => Ok(own),
         };
         let is_twin = |other: &&Task| {
