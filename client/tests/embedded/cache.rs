@@ -568,31 +568,6 @@ fn large_cached_results_and_arrays_are_reused_by_a_later_program() {
 }
 
 #[allhands::test]
-fn cache_refresh_repairs_a_corrupt_large_result() {
-    let place = Place::new();
-    let call = || long::delayed(7, &place.counts);
-    let expected: Vec<u64> = (0..LONG).map(|at| 7 * at).collect();
-    let ask = |call| place.cluster().submit(call).unwrap().result().unwrap();
-    assert!(ask(call()) == expected);
-    let [file] = &place.blobs()[..] else { panic!("{:?}", place.blobs()) };
-    let mut bytes = std::fs::read(file).unwrap();
-    bytes[1 << 20] ^= 1;
-    std::fs::remove_file(file).unwrap();
-    std::fs::write(file, bytes).unwrap();
-    assert!(
-        ask(call()) != expected,
-        "a cache hit should return the corrupt data, since hits are not verified"
-    );
-    let cluster = place.cluster();
-    let spoilt = cluster.submit(call()).unwrap();
-    assert!(spoilt.result().unwrap() != expected);
-    assert!(cluster.submit(call().refresh()).unwrap().result().unwrap() == expected);
-    drop((spoilt, cluster));
-    assert!(ask(call()) == expected);
-    assert_eq!(place.counted(), 2);
-}
-
-#[allhands::test]
 fn result_being_read_survives_clearing_the_cache() {
     let place = Place::new();
     let cluster = place.cluster();

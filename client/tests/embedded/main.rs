@@ -8,6 +8,7 @@ mod async_tasks;
 mod builds;
 mod cache;
 mod caller;
+mod damaged_cache;
 mod ending;
 mod equal_calls;
 mod executions;

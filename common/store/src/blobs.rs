@@ -11,8 +11,8 @@
 //!
 //! **Integrity.** No byte is handed out before its chunk's hash was verified. After that a checksum
 //! (`blobs/checksums.rs`) detects disk corruption: on every read, and before mapping a chunk that
-//! was not checked in the last ten minutes. External blobs (`blobs/external.rs`) are trusted
-//! without hashing. Corruption under an existing map is not detected.
+//! was not checked in the last ten minutes. Whoever adds an external blob
+//! (`blobs/external.rs`) must have verified it. Corruption under an existing map is not detected.
 //!
 //! **A crash of the process** loses no written data, only the pins of leases and of the cache. **A
 //! crash of the machine** can lose anything that was not made durable ([`Store::make_durable`]),
@@ -65,7 +65,7 @@ pub use claim::Claim;
 pub use error::{
     OpenStoreError, PinError, PutError, ReadError, ReserveError, StoreFull, SyncError, WriteError,
 };
-pub use external::link_or_copy;
+pub use external::{is_file_intact, link_or_copy};
 pub use gather::GatherError;
 pub use in_use::InUse;
 pub use index::Usage;

@@ -37,8 +37,8 @@ mod refresh;
 mod service;
 mod stale;
 mod statistics;
-
 mod table;
+mod verdicts;
 
 use crate::extent::Extent;
 

@@ -1,15 +1,17 @@
 //! Blobs that outlive a store: their files are saved elsewhere, and come back as *external* blobs.
 //!
 //! The store of an embedded cluster is deleted when its program ends, so the result cache keeps
-//! blobs in a directory of its own. A later program that finds a blob in the cache hard-links the
-//! file into its store, without copying or hashing it.
+//! blobs in a directory of its own. A later program that finds a blob in the cache checks the file
+//! ([`is_file_intact`]), and hard-links it into its store.
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use allhands_common::blob::{BlobId, Manifest};
+use allhands_common::blob::{BlobId, ChunkId, Manifest};
 
 use super::body::{BlobBody, ChunkState};
 use super::error::ReadError;
@@ -17,6 +19,8 @@ use super::in_use::InUse;
 use super::layout::BlobPaths;
 use super::put::hash_chunks;
 use super::{Blob, Store};
+use crate::buffer::Buffer;
+use crate::threads;
 
 impl Blob {
     /// Saves the blob durably as the new file `path`, which outlives this store. On the same disk
@@ -66,8 +70,8 @@ impl Store {
 }
 
 impl Store {
-    /// If the store has this blob as an external blob, hashes it for the first time and removes it
-    /// if it is corrupt. Called before the same blob is stored again.
+    /// If the store has this blob as an external blob, hashes it and removes it if it is corrupt.
+    /// Called before the same blob is stored again, which is the chance to repair it.
     pub(super) fn remove_external_if_corrupt(&self, id: &BlobId) {
         let Some(blob) = self.peek(id).filter(|blob| blob.body.is_external) else { return };
         let found = blob
@@ -87,6 +91,37 @@ impl Store {
             drop(damaged);
         }
     }
+}
+
+/// Whether the file at `path` has exactly the bytes that `manifest` describes.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn is_file_intact(path: &Path, manifest: &Manifest) -> io::Result<bool> {
+    let file = File::open(path)?;
+    if file.metadata()?.len() != manifest.bytes() {
+        return Ok(false);
+    }
+
+    let next = AtomicU32::new(0);
+    let is_intact = AtomicBool::new(true);
+    threads::run_in_parallel(manifest.chunks().len(), || -> io::Result<()> {
+        let mut buffer = Buffer::from_pool();
+        while is_intact.load(Ordering::Relaxed) {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(range) = manifest.chunk_byte_range(index) else { break };
+
+            // Through a map, a bad sector would end the process with SIGBUS.
+            let bytes = buffer.resize(range.end - range.start);
+            file.read_exact_at(bytes, range.start)?;
+            if ChunkId::of(bytes) != manifest.chunks()[index as usize] {
+                is_intact.store(false, Ordering::Relaxed);
+            }
+        }
+        Ok(())
+    })?;
+
+    Ok(is_intact.into_inner())
 }
 
 /// Makes `to` a hard link to `from`, or a copy if linking fails, as it does across disks.

@@ -211,14 +211,15 @@ impl Reader<'_> {
     }
 
     /// Gets these blobs from `store`, and links missing ones into it from the cache's files. `None`
-    /// if any is in neither.
+    /// if any is in neither, or its file is damaged.
     pub(super) fn load_blobs(&self, blobs: &[BlobRef], store: &Store) -> Option<Vec<Blob>> {
         let lend = |blob: &BlobRef| {
             let there = store.get(&blob.id).filter(Blob::is_complete);
             there.or_else(|| {
                 let row = self.table.blobs.get(&self.txn, &blob.id.0).ok()??;
                 let manifest = decode_manifest(row).filter(|manifest| manifest.id() == blob.id)?;
-                store.add_external(manifest, self.table.blob_files.link_privately(&blob.id).ok()?)
+                let file = self.table.blob_files.link_if_intact(&manifest)?;
+                store.add_external(manifest, file)
             })
         };
         blobs.iter().map(lend).collect()

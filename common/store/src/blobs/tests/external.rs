@@ -86,3 +86,25 @@ fn truncated_file_is_not_imported_as_a_blob() {
         "a missing file should not be imported"
     );
 }
+
+#[test]
+fn file_is_intact_only_with_the_length_and_all_chunks_of_its_manifest() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("saved");
+    let content = content(1, 2 * CHUNK + 5);
+    let manifest = manifest(&content);
+    assert!(is_file_intact(&path, &manifest).is_err(), "a missing file should be an error");
+
+    let is_intact = |bytes: &[u8]| {
+        fs::write(&path, bytes).unwrap();
+        is_file_intact(&path, &manifest).unwrap()
+    };
+    assert!(is_intact(&content));
+    assert!(!is_intact(&content[..2 * CHUNK]));
+    assert!(!is_intact(&[&content[..], &[0]].concat()));
+    for at in [0, CHUNK, content.len() - 1] {
+        let mut spoilt = content.clone();
+        spoilt[at] ^= 1;
+        assert!(!is_intact(&spoilt), "a flipped bit in byte {at} should be detected");
+    }
+}

@@ -14,8 +14,9 @@ use heed::RoTxn;
 use super::{Changes, ImportedBlob, Table, blobs_of};
 
 impl Table {
-    /// Saves those of `blobs` that the cache lacks. Blobs that the previous result of `key` used
-    /// are saved again, because corrupt files may be why the result was recomputed.
+    /// Saves those of `blobs` that the cache lacks, or whose files are damaged. Blobs that the
+    /// previous result of `key` used are saved in any case, so that a refresh also repairs damage
+    /// that came after this process had verified the file.
     ///
     /// # Errors
     /// A blob cannot be read or written.
@@ -33,6 +34,7 @@ impl Table {
             let is_anew = before.iter().any(|old| old.id == blob.id());
             let txn = self.env.read_txn().ok().filter(|_| !is_anew);
             txn.is_some_and(|txn| self.has_blob_file(&txn, &blob.id()).unwrap_or(false))
+                && self.blob_files.is_intact(blob.manifest())
         };
         let missing = blobs.iter().filter(|blob| !is_there(blob));
         let import = missing.map(|blob| {
