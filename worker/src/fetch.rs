@@ -348,6 +348,8 @@ async fn handle_reports(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
         while repairs.try_join_next().is_some() {}
         match report {
             Report::Damaged { blob, chunk } => {
+                // The reader asks the leader again at once, which must not name this copy then.
+                fetcher.announce(blob);
                 _ = repairs.spawn(repair(fetcher.clone(), blob, chunk));
             }
             Report::CorruptData { node, blob } => {

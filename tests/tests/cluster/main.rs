@@ -19,6 +19,7 @@ mod arrays;
 mod bad_workers;
 mod batch;
 mod cached;
+mod damaged_cache;
 mod detached;
 mod direct;
 mod drivers;
@@ -306,6 +307,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         cached::returning_coordinator_catches_up_on_cached_results,
         cached::cached_results_leave_room_for_tasks,
         cached::local_cache_can_be_listed_and_cleared,
+        damaged_cache::results_that_a_restarted_worker_finds_damaged_are_computed_again,
         saved_results::named_run_continues_wherever_its_results_are_imported,
         saved_results::users_move_only_their_own_results_and_an_admin_keeps_owners,
         saved_results::results_that_cannot_move_are_reported,

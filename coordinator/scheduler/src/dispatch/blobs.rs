@@ -208,6 +208,10 @@ impl Blobs {
         }
     }
 
+    fn has_reported_whole(&self, worker: WorkerId, blob: &BlobId) -> bool {
+        self.entries.get(blob).is_some_and(|entry| entry.complete_holders.contains(&worker))
+    }
+
     fn remove_holder(&mut self, worker: WorkerId, blob: BlobId) {
         if let Some(store) = self.stores.get_mut(&worker) {
             store.blobs.remove(&blob);
@@ -474,11 +478,16 @@ impl BlobHandler<'_> {
         for (blob, whole) in added {
             // The worker has the blob or is receiving it, so it no longer waits for a holder.
             self.blobs.remove_want(worker, blob.id);
+
+            let was_whole = self.blobs.has_reported_whole(worker, &blob.id);
             if self.blobs.add_holder(worker, *blob, *whole) {
                 self.notify_waiting(blob.id, out);
             }
+
             if *whole {
                 self.on_blob_complete(worker, blob.id);
+            } else if was_whole {
+                self.on_chunks_lost(worker, *blob);
             }
         }
     }

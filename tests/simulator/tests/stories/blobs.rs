@@ -4,6 +4,7 @@ mod call_arrays;
 mod calls;
 mod changed_files;
 mod claims;
+mod damage;
 mod jobs;
 mod lineage;
 mod lost;

@@ -127,11 +127,10 @@ impl Blobs {
     }
 
     /// Compares a worker's full list of blobs with those that it must keep, and marks each missing
-    /// blob as `Fetching`.
+    /// or incomplete blob as `Fetching`.
     pub(super) fn mark_missing_as_fetching(&mut self, worker: WorkerId) {
-        let there = self.stores.get(&worker).map(|store| &store.blobs);
         for blob in self.kept_by_worker.get(&worker).into_iter().flatten() {
-            if !there.is_some_and(|there| there.contains(blob))
+            if !self.has_reported_whole(worker, blob)
                 && let Some(replica_state) =
                     self.claimed.get_mut(blob).and_then(|claimed| claimed.replicas.get_mut(&worker))
             {
@@ -394,6 +393,25 @@ impl BlobHandler<'_> {
         }
         let mut orders = KeepOrders::default();
         self.plan_replicas(blob, &mut orders);
+        self.send_keep_orders(orders);
+    }
+
+    /// Handles a worker that had all of a blob and now lacks chunks. A replica evicts none, so its
+    /// disk has damaged them.
+    pub(super) fn on_chunks_lost(&mut self, worker: WorkerId, blob: BlobRef) {
+        let claimed = self.blobs.claimed.get_mut(&blob.id);
+        let Some(replica_state) = claimed.and_then(|it| it.replicas.get_mut(&worker)) else {
+            return;
+        };
+
+        // While the replica counts as complete, the cache has hits that nobody can read, and
+        // nothing is computed again.
+        *replica_state = ReplicaState::Fetching;
+
+        // The order makes the worker fetch the rest, or say that it cannot.
+        let mut orders = KeepOrders::default();
+        orders.add(worker, blob);
+        self.plan_replicas(blob.id, &mut orders);
         self.send_keep_orders(orders);
     }
 
