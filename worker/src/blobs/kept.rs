@@ -214,9 +214,18 @@ impl Blobs {
     }
 
     /// Notes that a leader has accepted the worker's registration, and will send its list of blobs
-    /// to keep.
+    /// to keep. Stops the fetches of the last list.
     pub(crate) fn begin_registration(&self) {
-        self.kept().registration_count += 1;
+        let mut kept = self.kept();
+        kept.registration_count += 1;
+
+        // A leader that has not ordered a copy would take its request for that of a task, and have
+        // a lost blob computed again. It orders the copies that it wants, and their chunks stay.
+        kept.blobs.retain(|_, entry| {
+            let KeepState::Fetching(task) = &entry.state else { return true };
+            task.abort();
+            false
+        });
     }
 
     /// Releases the blobs that the leader has not asked for since the last registration.

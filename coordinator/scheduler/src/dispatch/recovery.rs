@@ -86,6 +86,8 @@ struct UnheldBlob {
     last_wanted_at: Instant,
     /// Attempts before this one may have missed the blob, even if it exists again by now.
     next_attempt: AttemptId,
+    /// How many of the requests were taken to be for a copy, and started no recovery.
+    requests_for_copies: u8,
 }
 
 impl Recovery {

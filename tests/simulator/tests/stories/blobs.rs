@@ -1,5 +1,6 @@
 //! Tests which sources of a blob the leader lists to the workers that ask for it.
 
+mod archives;
 mod call_arrays;
 mod calls;
 mod changed_files;

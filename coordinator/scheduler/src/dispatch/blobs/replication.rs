@@ -203,6 +203,12 @@ impl Blobs {
         replicas.any(|(id, state)| *state == ReplicaState::Fetching && workers.is_present(*id))
     }
 
+    /// Whether `worker` was told to keep a blob that it has yet to fetch.
+    pub(in crate::dispatch) fn is_copying(&self, worker: WorkerId, blob: &BlobId) -> bool {
+        let replica_state = self.claimed.get(blob).and_then(|it| it.replicas.get(&worker));
+        replica_state == Some(&ReplicaState::Fetching)
+    }
+
     /// Marks a session's claims as unconfirmed when its client reconnects. The client then sends
     /// the claims that it still needs.
     pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {

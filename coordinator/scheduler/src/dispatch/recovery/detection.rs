@@ -2,6 +2,9 @@
 //!
 //! A value is recomputed as soon as no connected node has it. That is safe, because the rerun is
 //! cancelled if the value turns up again. Only an error is final, so it waits for the worker.
+//!
+//! A value does not count as lost with the archive of its output files, which most readers do
+//! without. It is recomputed for that only when a reader asks for the archive.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -9,7 +12,7 @@ use core::time::Duration;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Failed;
 use allhands_common::id::{AttemptId, BlobId, TaskId};
-use allhands_common::lineage::DataId;
+use allhands_common::lineage::{DataId, LOSSES_PER_READ_MAX};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
@@ -28,6 +31,10 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time that a program is given to say which lost values it has read, before a rerun repeats.
 const USAGE_QUERY_WAIT: Duration = Duration::from_millis(500);
+
+/// How many requests for one lost archive are taken to be for a copy. A worker gives up a copy at
+/// the first refusal, so further requests come from a task, which must have tries left.
+const REQUESTS_FOR_COPIES_MAX: u8 = LOSSES_PER_READ_MAX / 2;
 
 impl AttemptHandler<'_> {
     /// The parts of a value that no connected node has.
@@ -261,6 +268,23 @@ impl AttemptHandler<'_> {
         }
         error.filter(|_| !is_coming).map_or(Ok(is_coming), |failed| Err(failed.clone()))
     }
+
+    /// Whether a request for the lost `blob` counts as that of a worker which was told to copy an
+    /// archive of output files. A task on that worker may share the request. It then fails for the
+    /// blob or asks again, and either starts the recovery.
+    fn take_for_copy_of_archive(&mut self, requester: Requester, blob: BlobId) -> bool {
+        let Requester::Worker(worker) = requester else { return false };
+        let state = self.state;
+        let producers = state.producers_of(DataId::Blob(blob));
+        let mut archives = producers.filter_map(|task| state.tracked_value(task)?.data.archive);
+        if !self.blobs.is_copying(worker, &blob) || !archives.any(|archive| archive.id == blob) {
+            return false;
+        }
+
+        let Some(unheld) = self.recovery.unheld_blobs.get_mut(&blob) else { return false };
+        unheld.requests_for_copies = unheld.requests_for_copies.saturating_add(1);
+        unheld.requests_for_copies <= REQUESTS_FOR_COPIES_MAX
+    }
 }
 
 impl Dispatcher {
@@ -285,13 +309,18 @@ impl Dispatcher {
         {
             return false;
         }
-        let first_wanted_at =
-            self.recovery.unheld_blobs.get(&blob).map_or(now, |it| it.first_wanted_at);
+
         let next_attempt = self.attempts.next_id();
-        self.recovery
-            .unheld_blobs
-            .insert(blob, UnheldBlob { first_wanted_at, last_wanted_at: now, next_attempt });
-        let is_overdue = first_wanted_at + ANNOUNCEMENT_TIMEOUT <= now;
+        let unheld = self.recovery.unheld_blobs.entry(blob).or_insert(UnheldBlob {
+            first_wanted_at: now,
+            last_wanted_at: now,
+            next_attempt,
+            requests_for_copies: 0,
+        });
+        unheld.last_wanted_at = now;
+        unheld.next_attempt = next_attempt;
+
+        let is_overdue = unheld.first_wanted_at + ANNOUNCEMENT_TIMEOUT <= now;
         let mut handler = self.attempt_handler(now, state);
         let mut producers = state
             .producers_of(data)
@@ -304,8 +333,14 @@ impl Dispatcher {
         if is_expected && !is_overdue {
             return false;
         }
-        // The requester learns the result from the outcome, or from the failure of its task.
-        _ = handler.recover_blob(blob, AttemptId::default(), None);
+
+        // A rerun that differs makes the value unreadable. That must not happen to an intact value
+        // for the sake of a copy of its files, which nobody may ever read.
+        if !handler.take_for_copy_of_archive(requester, blob) {
+            // The requester learns the result from the outcome, or from the failure of its task.
+            _ = handler.recover_blob(blob, AttemptId::default(), None);
+        }
+
         match requester {
             Requester::Worker(worker) => out.push(Action::BlobLost { worker, blob }),
             Requester::Session(session) if self.blobs.can_adopt(session) => {
