@@ -4,6 +4,7 @@ The results are in the cluster's cache. The directory holds only a random marker
 cache key, so removing the directory invalidates the results, as in joblib.
 """
 
+import functools
 import hashlib
 import os
 import tempfile
@@ -46,7 +47,12 @@ def places(directory: str) -> dict[str, Place]:
 
 
 def path_of(location: str, directory: str) -> str:
-    return os.path.normpath(os.path.join(directory, os.path.expanduser(location)))
+    return _joined(directory, os.path.expanduser(location) if location[:1] == "~" else location)
+
+
+@functools.lru_cache(maxsize=256)
+def _joined(directory: str, path: str) -> str:
+    return os.path.normpath(os.path.join(directory, path))
 
 
 def as_namespace(path: str) -> str:
@@ -55,19 +61,42 @@ def as_namespace(path: str) -> str:
 
 def place_of(path: str, *, may_create: bool) -> Place:
     """Read the marker in the directory `path`. With `may_create`, create it if it is missing."""
-    file = Path(path, "joblib", "allhands", ".gitignore")
-    marker = ""
+    file = f"{path}/joblib/allhands/.gitignore"
     with suppress(OSError):
-        if may_create and not file.exists():
-            file.parent.parent.mkdir(parents=True, exist_ok=True)
-            with tempfile.TemporaryDirectory(dir=file.parent.parent) as directory:
-                Path(directory, "new").mkdir()
-                Path(directory, "new", file.name).write_text(f"*\n# {_new_marker(path)}\n")
-                # The rename fails harmlessly if another process has already created the marker.
-                os.rename(f"{directory}/new", file.parent)
+        return _read_place(path, file)
+
+    if may_create:
+        with suppress(OSError):
+            _create_marker(path, Path(file))
     with suppress(OSError):
-        marker = file.read_bytes()[-17:].strip().decode(errors="replace")
-    return Place(as_namespace(os.path.realpath(path)), marker)
+        return _read_place(path, file)
+    return Place(as_namespace(os.path.realpath(path)))
+
+
+def _read_place(path: str, file: str) -> Place:
+    # This runs for each cached call, where `pathlib` would take longer than the lookup.
+    descriptor = os.open(file, os.O_RDONLY)
+    try:
+        status = os.fstat(descriptor)
+        text = os.read(descriptor, status.st_size)
+    finally:
+        os.close(descriptor)
+    return _place(path, text, (status.st_dev, status.st_ino))
+
+
+@functools.lru_cache(maxsize=256)
+def _place(path: str, text: bytes, _file: object) -> Place:
+    """As long as `path` leads to the same marker, its links need not be followed again."""
+    return Place(as_namespace(os.path.realpath(path)), text[-17:].strip().decode(errors="replace"))
+
+
+def _create_marker(path: str, file: Path) -> None:
+    file.parent.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=file.parent.parent) as directory:
+        Path(directory, "new").mkdir()
+        Path(directory, "new", file.name).write_text(f"*\n# {_new_marker(path)}\n")
+        # The rename fails harmlessly if another process has already created the marker.
+        os.rename(f"{directory}/new", file.parent)
 
 
 def _new_marker(path: str) -> str:
