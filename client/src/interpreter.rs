@@ -35,7 +35,9 @@ pub use crate::parallel::batch_context::lend as lend_context;
 pub use crate::parallel::growth::{
     CHECK_INTERVAL as GROWTH_CHECK_INTERVAL, next_spare_slots, spare_slots_max,
 };
-pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
+pub use crate::parallel::untyped::{
+    MapValue, OtherDigest, Part, ReadAhead, UntypedCall, UntypedRun,
+};
 pub use allhands_calls::inbox::CallNumber;
 pub use allhands_calls::language;
 pub use allhands_common::chain::chain;
@@ -61,7 +63,7 @@ use crate::entry_point::ThisProgram;
 use crate::error::{
     Error, PartialOutcomes, Result, RunError, RunFailure, TaskError, TaskErrorKind,
 };
-use crate::function::call::{ParallelOptions, ceil_millis};
+use crate::function::call::{ParallelOptions, ceil_millis, find_cached_results};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, NotATask, extension};
 use crate::function::predicate::RetryWhen;
@@ -314,6 +316,16 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 /// Only one thread may read the results at a time.
 pub fn results<R: DeserializeOwned>(job: &Job) -> Results<'_, R> {
     job.read_results(|_| true)
+}
+
+/// The age in milliseconds of the result that the default cluster has cached for `call`. The result
+/// is not fetched, so its files are not restored. A task finds none.
+///
+/// # Errors
+/// The cache does not answer.
+pub fn cached_result_age_ms<R>(call: &Delayed<R>) -> Result<Option<u64>> {
+    let found = find_cached_results(Vec::from_iter(call.call.arguments.cache_key()), None)?;
+    Ok(found.into_iter().flatten().next().map(|result| result.age_ms))
 }
 
 /// Whether a single call was cancelled because the session's lease had expired.

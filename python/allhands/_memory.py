@@ -4,13 +4,13 @@ import inspect
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, overload
 
 from allhands import _folders, _native
-from allhands._caching import _cache, _fallback_keys
+from allhands._caching import _cache
 from allhands._caching._entry import Entry
 from allhands._errors import ClusterError
 from allhands._submit import _coroutines, _session, _warnings
@@ -117,10 +117,12 @@ class MemorizedResult(Generic[T]):
     8
     """
 
-    def __init__(self, caching: _cache.Caching, namespace: str, key: str) -> None:
+    # The pickles of releases up to 0.1.5 lack this.
+    _version: int | None = None
+
+    def __init__(self, caching: _cache.Caching, address: _cache.Address) -> None:
         self._caching = caching
-        self._namespace = namespace
-        self._key = key
+        self._namespace, self._version, self._key = address
 
     def get(self) -> T:
         """Read the result from the cache.
@@ -186,7 +188,7 @@ class MemorizedResult(Generic[T]):
     def _entry(self) -> Entry:
         if not _cache.is_usable():
             raise ClusterError("cannot read the cache from a thread or process that a task started")
-        return Entry(self._caching.function(self._namespace), self._caching.name, self._key)
+        return self._caching.entry(_cache.Address(self._namespace, self._version, self._key))
 
 
 class NotMemorizedResult(MemorizedResult[T]):
@@ -268,7 +270,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         The function to cache. The attribute `func` holds it.
     location : str, path or None
         As for `Memory`.
-    ignore, verbose, cache_validation_callback
+    ignore, verbose, cache_validation_callback, version
         As for `Memory.cache`.
     backend, mmap_mode, compress, timestamp
         Ignored, with a warning. They exist for compatibility with joblib.
@@ -293,6 +295,8 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         verbose: int = 1,
         timestamp: float | None = None,
         cache_validation_callback: Validation | None = None,
+        *,
+        version: str | int | None = None,
     ) -> None:
         super().__init__(func)
         _warn_ignored_options(backend, mmap_mode, verbose, compress=compress, timestamp=timestamp)
@@ -301,7 +305,8 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         self._verbose = verbose
         self.cache_validation_callback = cache_validation_callback
         self._namespace = _namespace(self, location)
-        self._caching = _cache.Caching("memory", func, names_of(func, "ignore", self.ignore))
+        ignored = names_of(func, "ignore", self.ignore)
+        self._caching = _cache.Caching("memory", func, ignored, version)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(func={self.func}, location={self._namespace})"
@@ -453,9 +458,9 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         with closing(call.entry) as entry:
             while other := entry.claim():
                 other.result()
-            if not refresh and (result := call.cached(entry.request("reserve"))):
+            if not refresh and (result := call.cached(entry.request("reserve"), explains=True)):
                 return take(result)
-            with entry.computing():
+            with entry.computing(), call.computing():
                 return take(call.store(time.perf_counter(), finish(self.func(*args, **kwargs))))
 
     async def _get_async(
@@ -470,9 +475,9 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
                 await asyncio.wrap_future(other)
             if not refresh:
                 await _coroutines.wait_done(request := entry.request("reserve"))
-                if result := call.cached(request):
+                if result := call.cached(request, explains=True):
                     return take(result)
-            with entry.computing():
+            with entry.computing(), call.computing():
                 return take(call.store(time.perf_counter(), await self.func(*args, **kwargs)))
 
 
@@ -502,37 +507,54 @@ class _CachedCall:
     def __init__(
         self, memorized: MemorizedFunc[..., Any], location: _Namespace, args: Any, kwargs: Any
     ) -> None:
-        caching = memorized._caching
+        self._caching = caching = memorized._caching
         self._is_valid = memorized.cache_validation_callback
-        self._key = caching.key(memorized.func, args, kwargs)
-        place = location.place()
-        key = self._key.digest + place.marker
-        self.entry = Entry(caching.function(place.namespace), caching.name, key)
-        self._reference: MemorizedResult[Any] = MemorizedResult(caching, place.namespace, key)
-        self._fallbacks = _fallback_keys.memory_entries(caching, self._key, place, str(location))
-        self._arguments = (
-            caching.key_arguments(memorized.func, args, kwargs) if self._is_valid else {}
-        )
+        self._location = location
+        self._place = location.place()
+        self._keyed = _cache.KeyedCall(caching, (memorized.func, args, kwargs), *self._place)
+        self.computing = self._keyed.computing
+
+        self.entry = caching.entry(self._keyed.address)
+        self._reference: MemorizedResult[Any] = MemorizedResult(caching, self._keyed.address)
         if memorized._verbose >= 20:
             logging.getLogger("allhands").info("Querying %r", self._reference)
 
-    def cached(self, request: _native.Execution) -> _Result | None:
-        found = self.entry.read(self.entry.response(request))
-        found = found or _fallback_keys.migrate(self._fallbacks, self.entry)
-        if found is None or (
-            self._is_valid and not self._is_valid(self._with_input_args(found[0][1]))
-        ):
-            return None
-        return _Result(found[0][0], found[0][1], self._reference)
+    def cached(self, request: _native.Execution, explains: bool = False) -> _Result | None:
+        """With `explains`, a miss that is due to changed code says so."""
+        if found := self.entry.read(self.entry.response(request)):
+            return self._validated(found[0], self._reference)
+
+        if self._keyed.setting == "any-build":
+            return self._of_other_code()
+        if explains:
+            self._keyed.explain_miss(is_certain=True)
+        return None
 
     def store(self, begun: float, value: object) -> _Result:
         metadata = {"time": time.time(), "duration": time.perf_counter() - begun}
-        self._key.record_side_effects()
         is_cached = self.entry.store((value, metadata, b""), metadata["duration"])
         return _Result(value, metadata, self._reference if is_cached else None)
 
-    def _with_input_args(self, metadata: dict[str, Any]) -> dict[str, Any]:
-        return metadata | {"input_args": {name: repr(one) for name, one in self._arguments.items()}}
+    def _of_other_code(self) -> _Result | None:
+        # The result stays under its own key, or a start without `any-build` would get it too.
+        for address in self._other_addresses():
+            entry = self._caching.entry(address)
+            if found := entry.read(entry.find()):
+                return self._validated(found[0], MemorizedResult(self._caching, address))
+        return None
+
+    def _other_addresses(self) -> Iterator[_cache.Address]:
+        yield from self._keyed.of_other_code()
+        for namespace, key in self._keyed.released.memory_keys(self._place, str(self._location)):
+            yield _cache.Address(namespace, None, key)
+
+    def _validated(self, stored: Any, reference: MemorizedResult[Any]) -> _Result | None:
+        value, metadata = stored[:2]
+        if self._is_valid:
+            arguments = {name: repr(one) for name, one in self._keyed.arguments.items()}
+            if not self._is_valid(metadata | {"input_args": arguments}):
+                return None
+        return _Result(value, metadata, reference)
 
 
 class Memory:
@@ -614,6 +636,8 @@ class Memory:
         verbose: int | None = None,
         mmap_mode: object = False,
         cache_validation_callback: Validation | None = None,
+        *,
+        version: str | int | None = None,
     ) -> MemorizedFunc[P, T]: ...
     @overload
     def cache(
@@ -623,6 +647,8 @@ class Memory:
         verbose: int | None = None,
         mmap_mode: object = False,
         cache_validation_callback: Validation | None = None,
+        *,
+        version: str | int | None = None,
     ) -> Callable[[Callable[P, T]], MemorizedFunc[P, T]]: ...
     def cache(
         self,
@@ -631,11 +657,13 @@ class Memory:
         verbose: int | None = None,
         mmap_mode: object = False,
         cache_validation_callback: Validation | None = None,
+        *,
+        version: str | int | None = None,
     ) -> Any:
         """Decorate a function so that its results are cached.
 
-        The key consists of the function's name, source, closure and arguments. Its globals and
-        the functions that it calls are not part of the key.
+        A stored result is used if the arguments and the code are the same. The code is the function
+        with the definitions and globals that it reaches, and the versions of the packages they use.
 
         Parameters
         ----------
@@ -650,6 +678,8 @@ class Memory:
         cache_validation_callback : callable, optional
             Takes a dict with the "time", "duration" and "input_args" of a cached result, and
             returns whether the result is still valid. See `expires_after`.
+        version : str or int, optional
+            Stands for the code. Edits and upgrades then keep the results, until you change it.
 
         Returns
         -------
@@ -675,7 +705,8 @@ class Memory:
         if is_valid is not None and not callable(is_valid):
             raise ValueError(f"cache_validation_callback needs to be callable. Got {is_valid}.")
         if func is None:
-            return lambda func: self.cache(func, ignore, verbose, mmap_mode, is_valid)
+            options = ignore, verbose, mmap_mode, is_valid
+            return lambda func: self.cache(func, *options, version=version)
         if isinstance(func, MemorizedFunc):
             func = func.func
         if self._namespace is None:
@@ -687,6 +718,7 @@ class Memory:
             mmap_mode=self.mmap_mode if mmap_mode is False else mmap_mode,
             verbose=self._verbose if verbose is None else verbose,
             cache_validation_callback=is_valid,
+            version=version,
         )
 
     def eval(self, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -5,6 +5,7 @@ from typing import Any, Final, Literal, ParamSpec, TypeAlias, final
 
 _Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
 _Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+_Digests: TypeAlias = tuple[bytes, list[tuple[bytes, str | None]]]
 _P = ParamSpec("_P")
 
 VERSION: str
@@ -272,7 +273,7 @@ class Run:
         part: Part,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        digest: Callable[[], tuple[bytes, bytes | None] | None] | None,
+        digest: Callable[[], _Digests | None] | None,
         may_queue: bool,
     ) -> bool: ...
     def append(
@@ -280,7 +281,7 @@ class Run:
         part: Part,
         parcel: _Parcel,
         text_and_place: tuple[str, bytes],
-        digest: tuple[bytes, bytes | None] | None,
+        digest: _Digests | None,
         stored: int,
         may_queue: bool,
     ) -> None: ...
@@ -377,6 +378,8 @@ class Results:
         self, options: Options, step: Literal["find", "reserve", "release"], key: str
     ) -> Execution: ...
     def store(self, options: Options, key: str, parcel: _Parcel, seconds: float) -> Execution: ...
+    def age_ms(self, key: str) -> int | None:
+        """The age of a result, without fetching it. None if it is missing, and in a task."""
     def forget(self, key: str) -> bool: ...
 
 @final
@@ -420,6 +423,9 @@ def resize(slots: int) -> None: ...
 def round_trip() -> float: ...
 def wait_all() -> None: ...
 def cancel_group(name: str) -> None: ...
+def count_results(namespace: str, function: str) -> list[tuple[str, int]]:
+    """Return each version of a function, with the number of its cached results."""
+
 def reduce_cache(
     namespace: str, function: str | None, results: int | None, bytes: int | None, age_ms: int | None
 ) -> int: ...

@@ -17,7 +17,6 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, Unpack
 
 from allhands import _joblib_config, _native, _policy
-from allhands._caching import _fallback_keys
 from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import ArrayDirectory
@@ -104,8 +103,8 @@ class Parallel:
         Makes the run resumable under this name. A program that is started again gets the
         finished results, waits for the running calls, and runs only the missing and failed ones.
         On a cluster, the calls that were sent go on when the program is gone. A call is the same
-        only if its function, the globals that it uses, and its arguments are. In a task, the name
-        is only shown in the dashboard.
+        only if its arguments and its code are, as for `Memory.cache`. In a task, the name is only
+        shown in the dashboard.
     keep : float or timedelta, optional
         How long the results of a named run are used after they were computed. The default is a
         week. They are in the result cache, which evicts them sooner if it is full.
@@ -459,15 +458,16 @@ class Parallel:
     def _digests(self, caller: Caller, files: bytes | None) -> "CallHasher | None":
         if not (self._is_resumable() and is_usable()):
             return None
-        from allhands._caching._resume import CallHasher
+        from allhands._caching._resume import CallHasher, Settings
 
         env = caller.current_setup().surroundings.variables
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
         initializer = self._settings["initializer"], self._settings["initargs"]
-        shared = env, own_variables(), files, initializer
-        outputs = _session.outputs()
-        current = (*shared, outputs) if outputs else shared
-        return CallHasher(current, _fallback_keys.run_settings(shared, outputs))
+
+        # joblib sets this one, and may or may not be imported at another start.
+        variables = [one for one in own_variables() if one[0] != b"KMP_INIT_AT_FORK"]
+        settings = Settings(env, variables, files, initializer, _session.outputs())
+        return CallHasher(str(self._name), settings)
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Run the calls and yield their results, several at a time, as lists.

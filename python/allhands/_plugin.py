@@ -69,6 +69,11 @@ def when_joblib_is_imported(callback: Callable[[], object]) -> None:
         _waiting_for_joblib.append(callback)
 
 
+def other_finders() -> list[Any]:
+    """The import system's finders without our hook, which takes each search for an import."""
+    return [one for one in sys.meta_path if type(one) is not _ImportHook]
+
+
 class _ImportHook:
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         global imports, reloads

@@ -12,7 +12,7 @@ from typing import Any, Generic, ParamSpec, TypeVar, Unpack, overload
 
 from allhands import _native, _policy
 from allhands._caching import _fallback_keys
-from allhands._caching._cache import Caching
+from allhands._caching._cache import Address, Caching, KeyedCall, is_usable
 from allhands._errors import ClusterError
 from allhands._execution import Execution
 from allhands._serialize import _script
@@ -42,8 +42,8 @@ class Cache:
     namespace : str
         Keeps these results apart from those in other namespaces.
     version : str or int, optional
-        Identifies the function in place of its source code. Edits then keep the cached results,
-        until you change the version.
+        Stands for the function's code, with the helpers, globals and packages that it uses. Edits
+        and upgrades then keep the cached results, until you change the version.
 
     Examples
     --------
@@ -304,22 +304,35 @@ class Task(Wrapper, Generic[P, T]):
             given = parameters(self.func).bind(*args, **kwargs).arguments
             awaited = pack([given.get(name) for name in self._wait], caller.arrays)[2]
         # A call that takes an `Execution` cannot be cached, because that value is not known yet.
-        if self._caching is None or executions:
+        if self._caching is None or executions or not is_usable():
             return caller.send(native_function(self._name, None), call, awaited, job=job)
 
+        address = self._address(self._caching, args, kwargs)
+        function = self._caching.function(address.namespace, address.version)
+        return caller.send(function, call, key=address.key, job=job)
+
+    def _address(self, caching: Caching, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Address:
+        """Return where the cluster is to look for the call's result, and to store it."""
         # Output paths are part of the key: a result cached without them could not restore the
         # files.
-        key = self._caching.key(self.func, args, kwargs)
-        keys = _fallback_keys.task_keys(self._caching, self._namespace, key, _session.outputs())
-        if keys.fallbacks:
-            recalling = Applied(_recall_or_invoke, task, keys.fallbacks)
-            call = caller.pack(self._name, (recalling, args, kwargs))
+        outputs = _session.outputs()
+        keyed = KeyedCall(caching, (self.func, args, kwargs), self._namespace, outputs)
 
-        function = self._caching.function(self._namespace)
-        return caller.send(function, call, key=keys.key, job=job)
+        if keyed.setting != "any-build":
+            # A task could look only by fetching a result, with its files.
+            if not (outputs and _session.in_task()):
+                keyed.explain_miss(is_certain=False)
+            return keyed.address
+
+        if caching.has_result(keyed.address):
+            return keyed.address
+        released = [
+            Address(self._namespace, None, key) for key in keyed.released.task_keys(outputs)
+        ]
+        return next(filter(caching.has_result, keyed.of_other_code() + released), keyed.address)
 
 
-# The stored calls of detached jobs name this function, so it stays in this module.
+# Only the stored calls of detached jobs name this function, so it stays in this module.
 def _recall_or_invoke(task: Task[..., Any], keys: list[str], /, *args: Any, **kwargs: Any) -> Any:
     """Return the result that an earlier release cached under one of `keys`, or run the task."""
     assert task._caching is not None

@@ -70,15 +70,25 @@ impl Results {
         self.submit(py, options, step, Ok(Parcel::new(parcel)?), key)
     }
 
+    fn age_ms(&self, py: Python<'_>, key: String) -> PyResult<Option<u64>> {
+        let call = self.call_with_key(key)?;
+        py.detach(|| interpreter::cached_result_age_ms(&call)).map_err(from_cluster_error)
+    }
+
     fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
-        let settings = Settings::new(CallOptions::UNSET, BatchOptions::default(), None)
-            .map_err(from_cluster_error)?;
-        let call = self.build_call(cache_miss(), key, &settings);
+        let call = self.call_with_key(key)?;
         py.detach(|| cluster_cache()?.forget(&call)).map_err(from_cluster_error)
     }
 }
 
 impl Results {
+    /// A call that only names a result, and is never submitted.
+    fn call_with_key(&self, key: String) -> PyResult<Delayed<Outcome>> {
+        let settings = Settings::new(CallOptions::UNSET, BatchOptions::default(), None)
+            .map_err(from_cluster_error)?;
+        Ok(self.build_call(cache_miss(), key, &settings))
+    }
+
     fn build_call(&self, outcome: Outcome, key: String, settings: &Settings) -> Delayed<Outcome> {
         self.0.call(&(outcome, (), key, String::new()), settings, None)
     }
@@ -111,6 +121,18 @@ fn cache_miss() -> Outcome {
 
 fn cluster_cache() -> allhands::Result<Memory> {
     Ok(Memory::new(&Cluster::from_env()?))
+}
+
+/// The number of results of each version of a function.
+#[pyfunction]
+pub(crate) fn count_results(
+    py: Python<'_>,
+    namespace: String,
+    function: String,
+) -> PyResult<Vec<(String, u64)>> {
+    let mut listed = run_interruptibly(py, || cluster_cache()?.functions())?;
+    listed.retain(|row| row.namespace == namespace && row.function == function);
+    Ok(listed.into_iter().map(|row| (row.version, row.results)).collect())
 }
 
 #[pyfunction]

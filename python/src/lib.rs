@@ -39,7 +39,7 @@ mod _native {
     #[pymodule_export]
     use crate::bursts::{end_burst, extend_burst};
     #[pymodule_export]
-    use crate::cache::{Results, reduce_cache};
+    use crate::cache::{Results, count_results, reduce_cache};
     #[pymodule_export]
     use crate::context::{Context, log};
     #[pymodule_export]

@@ -6,7 +6,7 @@ use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
 
 use allhands::interpreter::trees::late_files::Writers;
-use allhands::interpreter::{self, ReadAhead, UntypedCall, UntypedRun, is_executor};
+use allhands::interpreter::{self, OtherDigest, ReadAhead, UntypedCall, UntypedRun, is_executor};
 use allhands_os::sync::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
@@ -411,10 +411,12 @@ impl Wake for WatchWaker {
     }
 }
 
-/// The digest of a named run's call, and the one that earlier releases gave it, if that differs.
-type Digests = ([u8; 32], Option<[u8; 32]>);
+/// The digest of a named run's call, and the fields of each [`OtherDigest`] of it.
+type Digests = ([u8; 32], Vec<([u8; 32], Option<String>)>);
 
 fn with_digests(call: UntypedCall, digests: Option<Digests>) -> UntypedCall {
-    let (digest, legacy) = digests.unzip();
-    call.with_digest(digest).with_legacy_digest(legacy.flatten())
+    let Some((digest, others)) = digests else { return call };
+    let others =
+        others.into_iter().map(|(digest, passed_over)| OtherDigest { digest, passed_over });
+    call.with_digest(Some(digest)).with_other_digests(others.collect())
 }

@@ -35,6 +35,8 @@ SECONDS_MAX = 120
 FAKE_MODULE = '''
 import concurrent.futures, copy, functools, inspect, sys
 
+IS_FAKE = True
+
 def init(**options):
     pass
 
@@ -80,7 +82,7 @@ def is_data(value):
     return type(value) in (int, float, bool, str, bytes, type(None))
 
 def memo(function, ignore=()):
-    """Only data is remembered. With other arguments, a cache must not change the result."""
+    """Only data is remembered. With other arguments or globals, a cache must change no result."""
     results = {}
 
     @functools.wraps(function)
@@ -88,7 +90,9 @@ def memo(function, ignore=()):
         bound = inspect.signature(function).bind(*args, **kwargs)
         bound.apply_defaults()
         counted = [value for name, value in bound.arguments.items() if name not in ignore]
-        if not is_data(counted):
+        names = set(function.__code__.co_names) - {"tally", "random"}
+        counted += [function.__globals__[name] for name in sorted(names & {*function.__globals__})]
+        if not is_data(counted) or any(map(inspect.iscode, function.__code__.co_consts)):
             return function(*args, **kwargs)
         if (key := repr(counted)) not in results:
             results[key] = copy.deepcopy(function(*args, **kwargs))
@@ -207,7 +211,7 @@ log.addHandler(Listener())
 """
 
 #: Each function may call only earlier ones, so none recurses. The first two use no module of the
-#: program, because a module's source is not part of a function's cache key.
+#: program.
 FUNCTIONS = ["f0", "f1", "f2", "f3", "f4"]
 SCRIPT_ONLY = FUNCTIONS[:2]
 
@@ -697,7 +701,7 @@ def cached_data(p):
 
 @scene
 def cached_function(p):
-    """A cached result should still be used after globals change, even in later scenes."""
+    """A cached function should follow the changes of globals, even in later scenes."""
     name = p.fresh("slow")
     known_as = p.choice(FUNCTIONS[len(SCRIPT_ONLY) :])
     p.add(f"@memory.cache\ndef {name}(n):\n    return {p.formula(known_as)}")
@@ -716,7 +720,10 @@ def cached_task(p):
             return {p.formula()}
         """)
     p.around(p.change(), f"[{name}(n) for n in {p.numbers()}]")
-    p.show(f"{name}(5)", f"tallied({name!r})")
+    p.show(f"{name}(5)")
+    # The fake cannot tell when a function with helpers need not run.
+    p.add(f"runs = tallied({name!r})")
+    p.show(f"{name}(5)", f"hasattr(allhands, 'IS_FAKE') or tallied({name!r}) == runs")
 
 
 @scene

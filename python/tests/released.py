@@ -6,7 +6,7 @@ import json
 import sys
 
 import allhands
-from allhands._caching import _hashing
+from allhands._caching import _released_calls
 from allhands._serialize import _pickling
 from allhands._worker import _exceptions, _output
 
@@ -40,10 +40,8 @@ def keys():
         "error": allhands.TaskError("failed"),
         "classes": [allhands.Parallel, allhands.Executor, _output.Said, _pickling.Pickler],
     }
-    return {
-        name: _hashing.Key(abs, {"x": value}, by_code=True, is_source_hashed=False).digest[:16]
-        for name, value in values.items()
-    }
+    hashed = functools.partial(_released_calls.Key, abs, by_code=True, is_source_hashed=False)
+    return {name: hashed({"x": value}).digest[:16] for name, value in values.items()}
 
 
 if __name__ == "__main__":

@@ -19,7 +19,8 @@ from support import until
 
 import allhands
 from allhands import Parallel, delayed
-from allhands._caching._entry import Entry
+from allhands._caching import _released_calls
+from allhands._caching._cache import Address
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -129,7 +130,7 @@ def test_coroutine_results_are_cached_unless_the_cache_location_is_none(memory):
     assert asyncio.run(allhands.Memory(None).eval(run)) != asyncio.run(memory.eval(run))
 
 
-def test_results_stay_cached_until_the_source_code_of_the_function_is_edited(program):
+def test_results_stay_cached_until_the_code_of_the_function_is_edited(program):
     text = """
         import dataclasses, os, uuid, allhands
         @dataclasses.dataclass
@@ -143,8 +144,8 @@ def test_results_stay_cached_until_the_source_code_of_the_function_is_edited(pro
     """
     assert (
         program(text).stdout
-        == program("\n" + text).stdout
-        != program(text.replace("first", "second")).stdout
+        == program("\n" + text.replace("first", "second")).stdout
+        != program(text.replace(".hex", ".hex[1:]")).stdout
     )
 
 
@@ -254,17 +255,24 @@ def test_cached_results_survive_an_upgrade_of_allhands(program):
 
 
 @pytest.mark.parametrize("which", ["legacy_digest", "digest"])
-def test_result_cached_under_the_key_format_of_the_previous_release_is_migrated(tmp_path, which):
+def test_result_under_a_key_of_the_first_release_is_used_only_on_request(
+    tmp_path, monkeypatch, which
+):
     def run(function):
         return uuid4()
 
     (tmp_path / "link").symlink_to(tmp_path)
     memory = allhands.Memory(tmp_path / "link" / "cache")
     cached = memory.cache(run)
-    key = getattr(cached._caching.key(run, (until,), {}), which)
-    old = Entry(cached._caching.function(memory.location), "run", key)
+    key = _released_calls.Key(run, {"function": until}, by_code=True, is_source_hashed=True)
+    old = cached._caching.entry(Address(memory.location, None, getattr(key, which)))
     assert old.store(("released", {"time": 0, "duration": 0}, b""), 0)
-    assert [cached(until), cached(until), old.find()] == ["released", "released", None]
+
+    assert not cached.check_call_in_cache(until)
+    monkeypatch.setenv("ALLHANDS_RESUME", "any-build")
+    assert cached(until) == cached.call_and_shelve(until).get() == "released"
+    monkeypatch.delenv("ALLHANDS_RESUME")
+    assert cached(until) != "released"
 
 
 def test_removing_the_cache_directory_invalidates_its_results(memory):

@@ -14,11 +14,17 @@ import types
 import numpy as np
 import pytest
 
-from allhands._caching._hashing import Key
+from allhands._caching import _released_calls
+from allhands._caching._keys import Key
 
 
-def key(value):
-    return Key(abs, {"x": value}, by_code=True, is_source_hashed=False)
+def key(value, function=abs):
+    made = Key(function, {"x": value})
+    return made.inputs, made.code
+
+
+def released_key(value):
+    return _released_calls.Key(abs, {"x": value}, by_code=True, is_source_hashed=False).digest
 
 
 def defined(text, **given):
@@ -138,13 +144,13 @@ def test_only_equal_values_share_a_cache_key(seed):
         for leaf in range(len(LEAVES)):
             recipe = leaf, *holders
             try:
-                digest = key(build(recipe)).digest
+                digest = key(build(recipe))
             except Exception as error:
                 # Hashing may fail, but only with a pickling error.
                 assert "pickle" in repr(error).lower(), recipe  # noqa: PT017
                 continue
             assert recipes.setdefault(digest, recipe) == recipe
-            assert key(build(recipe)).digest == digest, recipe
+            assert key(build(recipe)) == digest, recipe
     assert len(recipes) > 200
 
 
@@ -153,7 +159,7 @@ def test_cache_key_of_a_data_frame_covers_its_column_names():
     import pandas as pd
 
     for wrap in CONTAINERS:
-        first, other, again = (key(wrap(pd.DataFrame({name: [1]}))).digest for name in "aba")
+        first, other, again = (key(wrap(pd.DataFrame({name: [1]}))) for name in "aba")
         assert first == again != other
 
 
@@ -164,7 +170,7 @@ def test_closures_over_unpicklable_values_have_different_cache_keys():
     one = sqlite3.connect(":memory:")
     other = sqlite3.connect(":memory:")
     cases = [(one, 1), (other, 1), (one, {"at": one, "n": 1}), (one, {"at": one, "n": 2})]
-    assert len({key(reader(*case)).digest for case in cases * 2}) == len(cases)
+    assert len({key(reader(*case)) for case in cases * 2}) == len(cases)
     one.close()
     other.close()
 
@@ -186,13 +192,13 @@ RELEASED = [
 
 
 @pytest.mark.parametrize(("value", "digest"), RELEASED)
-def test_cache_keys_are_the_same_as_in_the_previous_release(value, digest):
-    assert key(value).digest[:16] == digest
+def test_keys_for_adoption_are_those_of_the_first_release(value, digest):
+    assert released_key(value)[:16] == digest
 
 
-def test_key_of_a_partial_is_the_same_as_in_the_previous_release():
+def test_key_for_adoption_of_a_partial_is_that_of_the_first_release():
     # A partial's pickle changes once its `__dict__` is read, as a pool does with those in globals.
-    assert key(functools.partial(math.pow, 2)).digest[:16] == "a043a4a149e336ea"
+    assert released_key(functools.partial(math.pow, 2))[:16] == "a043a4a149e336ea"
 
 
 def test_cache_key_of_a_lambda_covers_its_attributes_and_module_variables_it_reads():
@@ -200,30 +206,30 @@ def test_cache_key_of_a_lambda_covers_its_attributes_and_module_variables_it_rea
     settings.__file__ = "/project/settings.py"
     settings.scale = 1
     function = defined("it = lambda x: x * settings.scale", settings=settings)
-    keys = [key(function).digest]
+    keys = [key(function)]
     settings.scale = 2
-    keys.append(key(function).digest)
+    keys.append(key(function))
     function.power = 3
-    keys.append(key(function).digest)
+    keys.append(key(function))
     assert len(set(keys)) == 3
 
 
 def test_cache_key_includes_the_annotations_of_a_local_class():
     text = "import typing\nit = typing.TypedDict('Row', {'x': kind})"
-    assert key(defined(text, kind=int)).digest != key(defined(text, kind=str)).digest
+    assert key(defined(text, kind=int)) != key(defined(text, kind=str))
 
 
 def test_cache_key_of_a_lambda_changes_with_the_state_of_a_global_that_it_uses():
     sampler = defined("it = lambda: rng.random()", rng=random.Random(0))
     first = key(sampler)
-    sampler()
-    first.record_side_effects()
-    assert key(sampler).digest != first.digest
+    with Key(abs, {"x": sampler}).computing():
+        sampler()
+    assert key(sampler) != first
 
 
 def test_cache_key_includes_the_globals_of_a_captured_lambda():
     def digest(power):
         held = defined("it = lambda x: x**power", power=power)
-        return Key(lambda: held(3), {}, by_code=True, is_source_hashed=False).digest
+        return key(None, lambda: held(3))
 
     assert digest(2) == digest(2) != digest(3)

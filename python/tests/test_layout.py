@@ -12,7 +12,7 @@ import pytest
 import released
 
 import allhands
-from allhands._caching._code_digests import code_digests
+from allhands._caching._released_code import code_digests
 from allhands._worker import _exceptions
 
 #: A subpackage may import only the subpackages that precede it in this list.

@@ -107,17 +107,21 @@ def test_tasks_find_what_a_program_with_outputs_has_cached(program, count):
 
 
 @pytest.mark.parametrize("cache", [True, 3600])
-def test_results_under_the_released_keys_without_outputs_are_found(program, cache):
-    program(f"""
+def test_results_under_the_released_keys_without_outputs_are_found_on_request(program, cache):
+    text = f"""
         import uuid
-        from allhands import init, shutdown, task
+        from allhands import init, task
+        from allhands._caching import _cache, _fallback_keys
         @task(cache={cache})
         def stamp(n):
             return uuid.uuid4()
-        earlier = stamp(0)
-        shutdown()
+
         init(outputs=["out"])
+        [key, *_] = _fallback_keys.ReleasedCall(stamp._caching, stamp.func, dict(n=0)).task_keys("")
+        assert stamp._caching.entry(_cache.Address("", None, key)).store("released", 0)
+
         nested = task(lambda n: stamp(n))
-        assert earlier == stamp(0) == nested(0)
-        assert earlier != nested(1) == stamp(1)
-    """)
+        assert "released" == stamp(0) == nested(0)
+        assert "released" != nested(1) == stamp(1)
+    """
+    program(text, ALLHANDS_RESUME="any-build")

@@ -73,8 +73,6 @@ struct RareFields {
     cache_validator: Option<CacheValidator>,
     /// Set if the call may take a result that other code has computed.
     key_parts: Option<other_code::KeyParts>,
-    /// The digest that earlier releases gave an interpreter's call, if it differs.
-    legacy_digest: Option<[u8; 32]>,
 }
 
 /// The cache settings that a `Memory` (the user's handle on the result cache) applies to the calls
@@ -223,15 +221,10 @@ impl Call {
             .unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
-    pub(crate) fn set_legacy_digest(&mut self, digest: [u8; 32]) {
-        self.rare_fields_mut().legacy_digest = Some(digest);
-    }
-
-    /// The cache key that [`derive_cache_key`](Self::derive_cache_key) would compute from the legacy
-    /// digest, before any change.
-    pub(crate) fn legacy_cache_key(&self) -> Option<CacheKey> {
-        let digest = self.rare_fields.as_ref()?.legacy_digest?;
-        Some(self.cache_settings()?.cache_key(&digest))
+    /// The cache key that [`derive_cache_key`](Self::derive_cache_key) would compute from another
+    /// `digest`, before any change.
+    pub(crate) fn cache_key_of(&self, digest: &[u8; 32]) -> Option<CacheKey> {
+        Some(self.cache_settings()?.cache_key(digest))
     }
 
     /// Enables caching for a call whose arguments are already encoded. The cache key is computed as

@@ -13,6 +13,7 @@ use allhands_calls::inbox::WaitCondition;
 
 use super::previous_results::KeyedCall;
 use super::run::{AppendStatus, Run, check_in_parallel};
+use super::untyped::OtherDigest;
 use crate::error::RunFailure;
 use crate::function::call::{Call, adopt_results, validate_cached_results};
 
@@ -39,11 +40,14 @@ impl Run {
     pub(super) fn append_without_lookup(
         &mut self,
         call: &mut Call,
+        others: &[OtherDigest],
     ) -> Result<AppendStatus, RunFailure> {
         self.finalize_cache_key(call, self.appended_count)?;
         if let (Some(keys), Some(cluster)) = (&mut self.resume_keys, self.backend.cluster()) {
-            let occurrence = keys.last_occurrence();
-            keys.previous_results.adopt_legacy_key(call, occurrence, cluster)?;
+            if !others.is_empty() {
+                let occurrence = keys.last_occurrence();
+                keys.previous_results.try_other_digests(call, others, occurrence, cluster)?;
+            }
             keys.previous_results.defer_reuse_count(call, cluster);
         }
         self.append_keyed(call, false)

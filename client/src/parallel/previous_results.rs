@@ -22,6 +22,7 @@ use allhands_variables::ALLHANDS_RESUME;
 
 use super::lookup::LOOKUP_CALLS_MAX;
 use super::resume::occurrence_key;
+use super::untyped::OtherDigest;
 use super::{Options, Parallel, file_lists};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
@@ -32,6 +33,10 @@ use crate::payload::Arguments;
 /// For each run, how many results of earlier starts this process has neither reused nor reported.
 /// Those of other builds have notices of their own.
 static UNUSED_RESULTS: Mutex<SortedMap<String, u64>> = Mutex::new(SortedMap::new());
+
+/// The runs whose user knows that results of other code are passed over. A program may use one name
+/// for many `Parallel` calls.
+static NOTIFIED_RUNS: Mutex<SortedSet<String>> = Mutex::new(SortedSet::new());
 
 fn unused_results() -> MutexGuard<'static, SortedMap<String, u64>> {
     UNUSED_RESULTS.lock()
@@ -278,21 +283,35 @@ impl PreviousResults {
         Ok(())
     }
 
-    /// Gives `call` the key that earlier releases gave it, if only that key has a result. Such keys
-    /// exist only in the embedded cache, where a lookup for each call is cheap.
-    pub(super) fn adopt_legacy_key(
+    /// If an interpreter's `call` has no result, acts on the first of `others` that has one.
+    #[cold]
+    pub(super) fn try_other_digests(
         &mut self,
         call: &mut Call,
+        others: &[OtherDigest],
         occurrence: u32,
         cluster: &Cluster,
     ) -> Result<(), RunFailure> {
-        if let Some((legacy, key)) = call.legacy_cache_key().zip(call.arguments.cache_key())
-            && self.may_have_results(cluster)
-        {
-            let legacy = occurrence_key(legacy, occurrence);
-            if let [None, Some(_)] = self.result_ages(vec![key, legacy], cluster)?[..] {
-                call.set_key_digest(legacy);
-            }
+        let Some(own) = call.arguments.cache_key().filter(|_| self.may_have_results(cluster))
+        else {
+            return Ok(());
+        };
+
+        let mut keys = vec![own];
+        let derived = others.iter().filter_map(|other| call.cache_key_of(&other.digest));
+        keys.extend(derived.map(|key| occurrence_key(key, occurrence)));
+        let ages = self.result_ages(keys.clone(), cluster)?;
+        let Some(found @ 1..) = ages.iter().position(Option::is_some) else { return Ok(()) };
+
+        let Some(text) = &others[found - 1].passed_over else {
+            call.set_key_digest(keys[found]);
+            return Ok(());
+        };
+
+        // The cause is known, so `report_unused` need not list the possible ones.
+        unused_results().insert(self.run_name.clone(), 0);
+        if !text.is_empty() && NOTIFIED_RUNS.lock().insert(self.run_name.clone()) {
+            notice(text);
         }
         Ok(())
     }
@@ -326,8 +345,6 @@ impl PreviousResults {
     /// Counts a call without a cached result. At the first such call, tells the user if other
     /// builds have results.
     fn record_missing(&mut self, any_build: Option<bool>) {
-        // Notify once for each name, because a program may use one name for many `Parallel` calls.
-        static NOTIFIED_RUNS: Mutex<SortedSet<String>> = Mutex::new(SortedSet::new());
         self.miss_count += 1;
         if self.miss_count == 1
             && any_build.is_none()

@@ -58,6 +58,16 @@ pub struct Part {
 pub struct UntypedCall {
     call: Call,
     part: Part,
+    other_digests: Vec<OtherDigest>,
+}
+
+/// The digest that a call of a named run has had with other code, or in an earlier release.
+#[derive(Debug)]
+pub struct OtherDigest {
+    pub digest: [u8; 32],
+    /// `None` lets the call use a result with this digest. Otherwise this is the notice that says
+    /// why it does not, which may be empty.
+    pub passed_over: Option<String>,
 }
 
 /// A callback that returns a copy-on-write memory map of the current value, or `None` if the value
@@ -230,8 +240,7 @@ impl UntypedRun {
     pub fn append(&mut self, mut call: UntypedCall) -> Result<(), RunError> {
         self.outcomes.run.set_defaults(&call.part.defaults);
         if self.is_sealed
-            || self.append_without_lookup(&mut call.call).map_err(run_error)?
-                == AppendStatus::Stopped
+            || self.append_without_lookup(&mut call).map_err(run_error)? == AppendStatus::Stopped
         {
             self.refused_calls.end += 1;
         }
@@ -270,8 +279,12 @@ impl UntypedRun {
     }
 
     #[inline]
-    fn append_without_lookup(&mut self, call: &mut Call) -> Result<AppendStatus, RunFailure> {
-        self.outcomes.run.append_without_lookup(call).inspect(|added| self.after_append(*added))
+    fn append_without_lookup(
+        &mut self,
+        call: &mut UntypedCall,
+    ) -> Result<AppendStatus, RunFailure> {
+        let added = self.outcomes.run.append_without_lookup(&mut call.call, &call.other_digests);
+        added.inspect(|added| self.after_append(*added))
     }
 
     /// Like [`Run::append_after_lookup`]. Stops when the limit on calls in flight is reached, or an
@@ -379,7 +392,8 @@ impl Part {
     /// Builds a call whose encoded arguments are `strings`.
     #[inline]
     pub fn call(&self, strings: &[&[u8]]) -> UntypedCall {
-        UntypedCall { call: Call::from_encoded(self.entry, strings), part: self.clone() }
+        let call = Call::from_encoded(self.entry, strings);
+        UntypedCall { call, part: self.clone(), other_digests: Vec::new() }
     }
 }
 
@@ -394,12 +408,10 @@ impl UntypedCall {
         self
     }
 
-    /// Lets a named run also use a result that an earlier release has stored under this digest.
+    /// Lets a named run look under these digests, in order, if the call has no result.
     #[must_use]
-    pub fn with_legacy_digest(mut self, digest: Option<[u8; 32]>) -> Self {
-        if let Some(digest) = digest {
-            self.call.set_legacy_digest(digest);
-        }
+    pub fn with_other_digests(mut self, digests: Vec<OtherDigest>) -> Self {
+        self.other_digests = digests;
         self
     }
 

@@ -4,6 +4,7 @@ On a miss the caller *reserves* the key and computes the result. Others who need
 for that result: threads of this process on a future, other processes through the cluster.
 """
 
+import functools
 import os
 import warnings
 from collections.abc import Iterator
@@ -12,7 +13,6 @@ from contextlib import contextmanager, suppress
 from typing import Any, Literal
 
 from allhands import _native
-from allhands._caching._cache import results_of
 from allhands._errors import ClusterError, TaskCancelledError, TaskError
 from allhands._serialize import _run_report
 from allhands._serialize._arrays import Arrays
@@ -27,6 +27,8 @@ LINGER_SECONDS = 0.5
 #: How long the program waits for a large result to be uploaded to a worker. The upload cannot start
 #: until a slot is free.
 UPLOAD_SECONDS = 2.0
+
+results_of = functools.cache(_native.Results)
 
 #: The cache entries that a thread of this process is looking up or computing. Each has a future
 #: that completes when that thread is done.
@@ -86,6 +88,15 @@ class Entry:
     def find(self) -> Parcel | None:
         return self.response(self.request("find"))
 
+    def exists(self, max_age_ms: int | None) -> bool:
+        """Whether there is a result. Only a task fetches it to find out."""
+        if _session.in_task():
+            return self.find() is not None
+        with suppress(ClusterError):
+            age_ms = self._results.age_ms(self._key)
+            return age_ms is not None and (max_age_ms is None or age_ms <= max_age_ms)
+        return False
+
     def read(self, parcel: Parcel | None) -> tuple[Any] | None:
         """Unpickle a cached result as `(value,)`. Returns None if it is missing or unreadable."""
         try:
@@ -105,20 +116,26 @@ class Entry:
     def store(self, value: object, seconds: float) -> bool:
         """Store a result in the cache, and return whether that succeeded."""
         try:
-            data, arrays, executions = pack((value, None), Arrays(writable=True))
-            if executions:
-                return False
-            parcel = _run_report.pack(seconds, None) + data, arrays, executions
-            stored = self._results.store(_options(), self._key, parcel, seconds)
-            self._reservation = None
-            self._uploads.pop((self._results, self._key), None)
-            if not _wait(stored, UPLOAD_SECONDS if arrays and not _session.in_task() else None):
-                self._uploads[self._results, self._key] = stored, parcel
+            return self.write(value, seconds)
         except TaskCancelledError:
             raise
         except Exception as error:
             _warn(f"cannot cache the result of {self._name}: {error!r}")
             return False
+
+    def write(self, value: object, seconds: float) -> bool:
+        """Like `store`, but a failure is an exception."""
+        data, arrays, executions = pack((value, None), Arrays(writable=True))
+        if executions:
+            return False
+
+        parcel = _run_report.pack(seconds, None) + data, arrays, executions
+        stored = self._results.store(_options(), self._key, parcel, seconds)
+        self._reservation = None
+        self._uploads.pop((self._results, self._key), None)
+
+        if not _wait(stored, UPLOAD_SECONDS if arrays and not _session.in_task() else None):
+            self._uploads[self._results, self._key] = stored, parcel
         return True
 
     def forget(self) -> None:

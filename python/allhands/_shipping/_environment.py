@@ -52,7 +52,7 @@ class Environment:
         return is_installing or self._seen[1:] != (reloads, self._data)
 
     def surroundings(self, reloads: object) -> Surroundings:
-        self._mtimes = {directory: modified_at(directory) for directory in _package_directories()}
+        self._mtimes = {directory: modified_at(directory) for directory in package_directories()}
         packages = {directory: _list_directory(directory) for directory in self._mtimes}
         # Include the mtime of each package's metadata, to detect a reinstall of the same version.
         installed = {
@@ -74,7 +74,7 @@ class Environment:
 
 def describe() -> tuple[list[list[str]], Surroundings]:
     """Return the environment's files and what describes it, for `allhands run` to send."""
-    packages = _package_directories()
+    packages = package_directories()
     editable = {one for path in packages for one in _editable(path, _list_directory(path))}
     return _roots(packages, sorted(editable)), _describe_imports(packages)
 
@@ -125,7 +125,7 @@ def _sys_path_entries() -> list[str]:
     return [os.path.abspath(one) for one in sys.path if isinstance(one, str)]
 
 
-def _package_directories() -> list[str]:
+def package_directories() -> list[str]:
     """The entries of `sys.path` into which packages were installed, and its zip files."""
     library = os.path.dirname(os.__file__)
     return [

@@ -82,6 +82,11 @@ class Importer:
         return spec
 
 
+def sent_text(spec: ModuleSpec) -> bytes | None:
+    """The source of a module that the program has sent."""
+    return spec.loader._text if isinstance(spec.loader, _Loader) else None
+
+
 class _Loader(SourceFileLoader):
     def __init__(self, name: str, path: str, text: bytes) -> None:
         super().__init__(name, path)

@@ -237,9 +237,14 @@ def _is_user_defined(definition: Any) -> bool:
     return str(getattr(definition, "__module__", "")) in _baselines
 
 
-def _module_values(module: str, is_portable: bool = False) -> Iterator[tuple[Path, Any, bytes]]:
-    """Yield (path, value, digest) for a module's globals, and then for their attributes."""
-    containers: list[tuple[Path, Any]] = [((module,), _globals(module))]
+def _module_values(
+    module: str, is_portable: bool = False, only: str | None = None
+) -> Iterator[tuple[Path, Any, bytes]]:
+    """Yield (path, value, digest) for a module's globals, or `only` one, and their attributes."""
+    found = _globals(module)
+    if only is not None:
+        found = {only: found[only]} if only in found else {}
+    containers: list[tuple[Path, Any]] = [((module,), found)]
     for outer, namespace in containers:
         for name, value in list(namespace.items()):
             path = (*outer, name)
@@ -274,6 +279,20 @@ def _module_values(module: str, is_portable: bool = False) -> Iterator[tuple[Pat
                 if is_fully_expanded
                 else digest_of(value, _is_user_defined, is_portable),
             )
+
+
+def is_unchanged(module: str, name: str) -> bool | None:
+    """Whether a global is as its module's import has left it. None if that was not recorded."""
+    if not (baseline := _baselines.get(module)):
+        return None
+    now = _module_values(module, only=name)
+    return all(digest and baseline.get(path) == (id(one), digest) for path, one, digest in now)
+
+
+def is_rebound(module: str, name: str, value: object) -> bool:
+    """Whether a global is known to have got its value after its module's import."""
+    baseline = _baselines.get(module)
+    return bool(baseline and baseline.get((module, name), (None,))[0] != id(value))
 
 
 def own_modules() -> list[str]:

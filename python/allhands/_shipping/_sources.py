@@ -46,6 +46,9 @@ _SOURCE_ATTRIBUTE = "_allhands_text"
 #: The attribute that keeps the source from before a reload, in case the reload fails.
 _PREVIOUS_SOURCE_ATTRIBUTE = "_allhands_earlier_text"
 
+#: When allhands was imported. Files that are newer may differ from the code that is running.
+IMPORTED_AT_NS = time.time_ns()
+
 AUTORELOAD = "IPython.extensions.autoreload"
 
 _EDITED_MODULE_STUB = (
@@ -55,37 +58,37 @@ _EDITED_MODULE_STUB = (
 
 def note_import(spec: ModuleSpec) -> None:
     """Keep the text of a module that is about to be loaded: its file may be edited later."""
-    if _is_user_module(spec):
+    if is_user_module(spec):
         _module_settings.watch(spec)
         with suppress(OSError):
             setattr(spec, _SOURCE_ATTRIBUTE, Path(spec.origin or "").read_bytes())
 
 
 def note_reload(spec: ModuleSpec) -> None:
-    earlier = _spec(spec.name)
-    if earlier and _is_user_module(earlier) and type(spec.loader) is SourceFileLoader:
-        setattr(spec, _PREVIOUS_SOURCE_ATTRIBUTE, _module_source(spec.name, earlier))
+    earlier = spec_of(spec.name)
+    if earlier and is_user_module(earlier) and type(spec.loader) is SourceFileLoader:
+        setattr(spec, _PREVIOUS_SOURCE_ATTRIBUTE, module_source(spec.name, earlier))
         _module_settings.watch_reload(spec, is_patched=AUTORELOAD in sys.modules)
 
 
 def note_imported() -> None:
     """Keep the source of the modules that were imported before this package."""
     for name in list(sys.modules):
-        if (spec := _spec(name)) and _is_user_module(spec):
-            _module_source(name, spec)
+        if (spec := spec_of(name)) and is_user_module(spec):
+            module_source(name, spec)
 
 
 def is_edited(module: str | None) -> bool:
     """Whether a module's file has changed since it was imported."""
-    spec = _spec(module or "")
+    spec = spec_of(module or "")
     with suppress(OSError):
         if spec and hasattr(spec, _SOURCE_ATTRIBUTE):
-            return bool(_module_source(spec.name, spec) != Path(spec.origin or "").read_bytes())
+            return bool(module_source(spec.name, spec) != Path(spec.origin or "").read_bytes())
     return False
 
 
 def loaded_text(module: str) -> bytes | None:
-    return getattr(_spec(module), _SOURCE_ATTRIBUTE, None)
+    return getattr(spec_of(module), _SOURCE_ATTRIBUTE, None)
 
 
 def may_import(package: str) -> bool:
@@ -99,7 +102,7 @@ def may_import(package: str) -> bool:
         return True
     return any(
         (spec.origin or "").startswith(f"{package}/") or word in (loaded_text(spec.name) or b"")
-        for spec in filter(None, map(_spec, list(sys.modules)))
+        for spec in filter(None, map(spec_of, list(sys.modules)))
     )
 
 
@@ -109,7 +112,7 @@ def _script_text() -> bytes | None:
     return None
 
 
-def _module_source(name: str, spec: ModuleSpec) -> bytes | None:
+def module_source(name: str, spec: ModuleSpec) -> bytes | None:
     if not hasattr(spec, _SOURCE_ATTRIBUTE):
         note_import(spec)
         with suppress(AttributeError, OSError):
@@ -224,7 +227,7 @@ class Sources:
     def is_stale(self) -> bool:
         """Whether a module was reloaded. This is quick enough for each call."""
         for name, spec in self._user_modules.items():
-            if _spec(name) is not spec:
+            if spec_of(name) is not spec:
                 return True
         return AUTORELOAD in sys.modules and bool(self._reloaded())
 
@@ -259,19 +262,19 @@ class Sources:
         return before != self.files
 
     def _reloaded(self) -> list[str]:
-        names = [name for name, spec in self._user_modules.items() if _spec(name) is not spec]
+        names = [name for name, spec in self._user_modules.items() if spec_of(name) is not spec]
         patched = _autoreloaded(self._mtimes)
         return names + [name for name in patched if patched[name] > self._mtimes[name]]
 
     def _add_imported(self, name: str) -> None:
-        spec = _spec(name)
+        spec = spec_of(name)
         if name in self._user_modules:
             self._user_modules[name] = spec
         if name in ("__main__", "__mp_main__") or name.partition(".")[0] in self._excluded_packages:
             return
         if spec is None or spec.name != name:
             return
-        if not _is_user_module(spec):
+        if not is_user_module(spec):
             self.files.pop(name, None)
             return
         path = spec.origin or ""
@@ -281,7 +284,7 @@ class Sources:
             reloaded_mtime = self._mtimes[name] = _autoreloaded([name]).get(name, 0)
             if reloaded_mtime == changed:
                 note_import(spec)
-        text = _module_source(name, spec)
+        text = module_source(name, spec)
         was_edited = text is None and hasattr(spec, _SOURCE_ATTRIBUTE)
         if was_edited or ("." not in name and not _is_importable(spec)):
             # A module loaded by its path, such as an Airflow DAG, is pickled by value like
@@ -391,7 +394,7 @@ def _is_environment(directory: str) -> bool:
     return any(os.path.exists(f"{directory}/{mark}") for mark in ("pyvenv.cfg", "conda-meta"))
 
 
-def _spec(name: str) -> ModuleSpec | None:
+def spec_of(name: str) -> ModuleSpec | None:
     try:
         # A lazy module would be loaded by `getattr`.
         spec: Any = object.__getattribute__(sys.modules.get(name), "__spec__")
@@ -400,7 +403,7 @@ def _spec(name: str) -> ModuleSpec | None:
     return spec if isinstance(spec, ModuleSpec) else None
 
 
-def _is_user_module(spec: ModuleSpec) -> bool:
+def is_user_module(spec: ModuleSpec) -> bool:
     path = spec.origin or ""
     return path.endswith(".py") and not is_installed(path)
 

@@ -44,7 +44,8 @@ from allhands._submit._context import REPEATED_BYTES_MAX
 from allhands._worker import _prelude
 
 if TYPE_CHECKING:
-    from allhands._caching._resume import CallHasher, DefinitionHashes, Digests
+    from allhands._caching._keys import Memo
+    from allhands._caching._resume import CallHasher, Digests
 
 #: Up to this many functions get a batch each. The calls of any further functions share one batch.
 FUNCTIONS_MAX = 32
@@ -91,9 +92,8 @@ class _Part:
     prepared: Prepared
     #: The digest of the prelude, to detect changes. None if the prelude cannot change.
     digest: object
-    #: For a resumable run: the function's hash, and the hashes of the functions and classes it
-    #: uses.
-    identity: "tuple[str, DefinitionHashes] | None"
+    #: For a resumable run: the hashes of the functions and classes, as they were pickled.
+    memo: "Memo | None"
     #: An idle pickler for the arguments of its next call.
     pickler: ArgumentPickler | None = None
 
@@ -160,7 +160,7 @@ class CallEncoder:
                 last = self._part
                 part = (
                     None
-                    if last is None or last.identity or self._is_change_check_due(last)
+                    if last is None or last.memo is not None or self._is_change_check_due(last)
                     else last.native
                 )
                 has_more, call = run.extend(part, calls, self._may_queue)
@@ -287,13 +287,9 @@ class CallEncoder:
         held = prepared.pickled.held
         native = self._run.part(label, setup.surroundings, parcels, function, held)
         digest = None if _is_constant(function, definitions) else prepared.pickled.digest
-        identity = None
-        hashes = dict[int, Any]()
-        if self._digests:
-            identity = self._digests.hash_value(function, hashes), hashes
-            self._digests.hash_value(definitions, hashes)
+        memo = self._digests.memo_of(function, definitions) if self._digests else None
         cells = _cells(function)
-        part = _Part(native, label, setup, function, cells, definitions, prepared, digest, identity)
+        part = _Part(native, label, setup, function, cells, definitions, prepared, digest, memo)
         self._part = self._parts[label] = part
         return part
 
@@ -310,14 +306,13 @@ class CallEncoder:
 
     def _key(self, part: _Part, has_function: bool, call: Call) -> "Digests | None":
         """Return the hash by which a resumed `Parallel(name=...)` recognizes this call."""
-        if not (self._digests and part.identity):
+        if self._digests is None or part.memo is None:
             return None
-        function, hashes = part.identity
-        function = function if has_function else self._digests.hash_value(call[0], hashes)
-        return self._digests.hash_call(function, call[1], call[2], hashes)
+        function = part.function if has_function and part.function is not None else call[0]
+        return self._digests.hash_call(part.label, (function, call[1], call[2]), part.memo)
 
     def _append_plain(self, part: _Part, call: Call) -> bool:
-        key = partial(self._key, part, True, call) if part.identity else None
+        key = partial(self._key, part, True, call) if self._digests else None
         return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
 
     def _append_alone(self, part: _Part, has_function: bool, call: Call) -> bool:
@@ -356,7 +351,7 @@ class CallEncoder:
         # Between the items of a list, only pickling runs code of the program.
         if not (self._is_sequence and self._calls_read > 1) or len(sys.modules) != modules:
             part = self._refreshed(part)
-        key = self._key(part, has_function, call) if part.identity else None
+        key = self._key(part, has_function, call)
         self._send(part, parcel, call, b"", key, arrays.stored_bytes - before)
         return True
 
@@ -367,14 +362,10 @@ class CallEncoder:
         stored = (arrays.stored_bytes - before) // len(calls)
         number = self._bundle_sizer.record(len(calls), _cost_in_bytes(parcel))
         digests = self._digests
-        now = dict[int, Any]()
+        memo: Memo = {}
         for place, call in enumerate(calls):
             part = self._refreshed(self._part_of(call[0])[0])
-            key = (
-                digests.hash_call(digests.hash_value(call[0], now), *call[1:], now)
-                if digests
-                else None
-            )
+            key = digests.hash_call(part.label, call, memo) if digests else None
             self._send(
                 part, parcel, call, _prelude.BUNDLE_POSITION.pack(number, place), key, stored
             )

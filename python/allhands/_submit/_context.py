@@ -70,6 +70,8 @@ class Context(NamedTuple):
     loguru: _loguru.Settings | None = None
     #: Whether IPython has made `display` a built-in function of the program.
     has_display: bool = False
+    #: The program's `ALLHANDS_RESUME`, which cached functions in its tasks obey too.
+    resume: str = ""
 
 
 class CallEnvironment(NamedTuple):
@@ -186,6 +188,7 @@ class ContextObserver:
             sources,
             _loguru.settings(),
             _has_display(),
+            os.environ.get("ALLHANDS_RESUME", ""),
         )
 
         folders = [] if self._is_embedded else self._module_directories(directory)

@@ -77,6 +77,8 @@ class Said:
     #: The (executor id, process id), set by the first task in each process of an `Executor(1)`. The
     #: program uses it to detect that the process was replaced.
     process: tuple[str, bytes] | None = None
+    #: Pickled functions for the program to call. Later programs skip them, so they may be renamed.
+    errands: tuple[bytes, ...] = ()
 
     def __init__(self) -> None:
         self.warned: dict[CapturedWarning, None] = {}
@@ -84,7 +86,7 @@ class Said:
         self.sent: deque[Record] | None = None
 
     def is_empty(self) -> bool:
-        return not (self.warned or self.held or self.sent or self.process)
+        return not (self.warned or self.held or self.sent or self.process or self.errands)
 
     def take(self) -> "Said | None":
         """Return a snapshot to pickle, or None if empty.
@@ -97,6 +99,7 @@ class Said:
         copy.warned = dict(self.warned)
         copy.run = run
         copy.process = self.process
+        copy.errands = self.errands
         copy.held = sorted([*self.held, *(self.sent or ())], key=lambda record: record.id)
         return copy
 
@@ -105,6 +108,8 @@ class Said:
         if self.process and _first_processes.setdefault(*self.process) != self.process[1]:
             _user_code.warn(_PROCESS_REPLACED_MESSAGE)
         if self.run == run:
+            for errand in self.errands:
+                pickle.loads(errand)()
             for record in self.held:
                 if thread.captured is None:
                     _handle(record)
@@ -157,6 +162,13 @@ def begin(is_exclusive: bool) -> Said:
 def end() -> None:
     global _process_output
     thread.captured = _process_output = None
+
+
+def run_in_program(function: Callable[[], object]) -> None:
+    """Have the caller of the running task call `function`, when it reads the result."""
+    if captured := thread.captured or _process_output:
+        captured.errands += (pickle.dumps(function),)
+        _native.note_output()
 
 
 _STANDARD_RECORD_FIELDS = {*vars(logging.makeLogRecord({})), "message", "asctime"}

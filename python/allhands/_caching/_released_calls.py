@@ -1,4 +1,4 @@
-"""Computes cache keys as joblib does, except that functions and classes are hashed by content.
+"""The keys that releases up to 0.1.5 gave the calls of cached functions. See `_fallback_keys.py`.
 
 A key starts from the digest that allhands 0.1.0 used, so that results cached by that release stay
 valid. Inputs which that digest overlooks, such as an array's mask, are collected as *notes* and
@@ -23,7 +23,7 @@ import cloudpickle
 import joblib
 from joblib.hashing import Hasher, NumpyHasher
 
-from allhands._caching._code_digests import code_digests
+from allhands._caching._released_code import code_digests
 from allhands._serialize import _deferred, _script, _tensors
 from allhands._shipping._sources import is_installed
 from allhands._wrapper import Wrapper

@@ -1,4 +1,4 @@
-"""The digests by which cache keys cover the code of a function.
+"""The digests by which the keys of releases up to 0.1.5 cover the code of a function.
 
 A key covers one of our own functions, such as `put`, if the user's function has imported it. Those
 count by name alone, so rewriting one loses no stored result. Releases up to 0.1.3 hashed their
