@@ -86,7 +86,7 @@ pub enum ToExecutor {
         lanes: u32,
     },
     /// The shared data of a batch. Precedes the batch's first load.
-    Batch(BatchData),
+    Batch(Box<BatchData>),
     /// Run these tasks.
     Load(Load),
     /// No load of this batch will follow.

@@ -157,7 +157,7 @@ impl ExecutorHandle {
         if self.known_batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
             let mut options = batch_data.spec.options.for_executors();
             options.first_run = batch_data.spec.options.first_run;
-            self.send(&mut ToExecutor::Batch(executor::BatchData {
+            self.send(&mut ToExecutor::Batch(Box::new(executor::BatchData {
                 batch,
                 job: batch_data.job,
                 timeout_ms,
@@ -169,7 +169,7 @@ impl ExecutorHandle {
                 keeps_outcomes: batch_data.keeps_outcomes,
                 options,
                 is_recorded: self.has_history && batch_data.spec.policy.records_attempts,
-            }));
+            })));
         }
         let sequence = self.next_free_sequence();
         self.last_sequence.set(sequence);

@@ -2,6 +2,7 @@
 //! take itself for a task.
 
 use std::ffi::{OsStr, OsString};
+use std::ops::Deref;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -126,7 +127,7 @@ fn command_line(launch: &Launch, interpreter: Option<&Path>) -> Command {
 
 /// The directory that stands for `/` in a tree.
 fn root_of(tree: &PlacedTree) -> &Path {
-    tree.root().map_or_else(|| Path::new("/"), |root| root)
+    tree.root().map_or_else(|| Path::new("/"), Deref::deref)
 }
 
 /// Where a path of the user's machine is, which differs on a worker that relocates.

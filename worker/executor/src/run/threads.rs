@@ -347,7 +347,7 @@ impl Executor {
     ) -> io::Result<Option<Arc<ActiveLoad>>> {
         match message {
             ToExecutor::Batch(common) => {
-                input.batches.insert(common.batch, Arc::new(Batch::new(common)));
+                input.batches.insert(common.batch, Arc::new(Batch::new(*common)));
             }
             ToExecutor::Load(load) => {
                 let load = Load::new(load, self.worker, &input.batches)?;
