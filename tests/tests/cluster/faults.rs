@@ -274,7 +274,9 @@ pub(crate) fn program_paused_until_its_session_expires_submits_its_calls_again()
     std::fs::write(dev.dir().join("gate"), "").unwrap();
     eventually("the named run ends", || (dev.status()?["jobs"] == 0).then_some(()));
     kill_process(pid, Signal::CONT).unwrap();
-    assert!(eventually("the program exits", || program.0.try_wait().unwrap()).success());
+
+    let status = eventually("the program exits", || program.0.try_wait().unwrap());
+    assert!(status.success(), "the program has ended with {status}");
 }
 
 struct Client(Child);
