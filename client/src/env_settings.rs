@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{self, PathBuf};
 use std::sync::LazyLock;
 
-use allhands_common::options::Surroundings;
+use allhands_common::options::{BatchOptions, Surroundings};
 use allhands_session::data_plane::trees::{Check, NamedPaths, expand_home};
 use allhands_variables::{ALLHANDS_ENV, ALLHANDS_FILES, ALLHANDS_OUTPUTS, ALLHANDS_SHARE};
 
@@ -70,10 +70,12 @@ impl EnvSettings {
             true => InputsDigest::compute(&self.env, &paths, Check::Events, None)?,
             false => None,
         };
-        surroundings.inputs_digest = settings_digest.map(InputsDigest::to_bytes);
+        surroundings.inputs_digest = settings_digest.and_then(InputsDigest::to_bytes);
+
+        let options = BatchOptions { inputs: paths.inputs(), ..surroundings.into() };
         Ok(ParallelOptions {
             inputs_digest: settings_digest,
-            ..ParallelOptions::new(CallOptions::UNSET, surroundings.into(), None)
+            ..ParallelOptions::new(CallOptions::UNSET, options, None)
         })
     }
 }

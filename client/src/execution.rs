@@ -2,7 +2,7 @@
 //!
 //! * An outcome arrives in a [`Promise`]. `delivery` finds the session or task that delivers it.
 //! * `submit` sends a call, and `cache_hit` serves a call from the local cache. `stale` repeats a
-//!   call whose cached result does not fit its type. `cache_steps` stores the library's own data.
+//!   call whose cached result does not fit its type.
 //! * `handle` serialises an execution.
 //! * `convert` and `type_probe` turn executions into arguments. `fill` builds those arguments from
 //!   outcomes in the executor.
@@ -13,7 +13,6 @@
 //! session lasts.
 
 mod cache_hit;
-pub(crate) mod cache_steps;
 mod callbacks;
 mod cancel;
 pub(crate) mod convert;

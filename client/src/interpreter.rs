@@ -39,7 +39,7 @@ pub use crate::parallel::untyped::{
     MapValue, OtherDigest, Part, ReadAhead, UntypedCall, UntypedRun,
 };
 pub use allhands_calls::inbox::CallNumber;
-pub use allhands_calls::language;
+pub use allhands_calls::{language, reads};
 pub use allhands_common::chain::chain;
 pub use allhands_common::options::CacheStep;
 pub use allhands_common::policy::Backoff;
@@ -47,8 +47,10 @@ pub use allhands_common::wire::report::Exit;
 pub use allhands_executor::last_error::{note_failed_call, record_verbatim as note_error};
 pub use allhands_executor::program::{CallFn, CallStatus, Codec};
 pub use allhands_executor::tasks::{owning_task, retire, set_importing};
-pub use allhands_executor::{become_template, is_executor, store_pieces, workspace};
-pub use allhands_os::observe::observe_new_libraries;
+pub use allhands_executor::{
+    become_template, is_executor, reads as task_reads, store_pieces, workspace,
+};
+pub use allhands_os::observe;
 pub use allhands_os::proc::umask;
 pub use allhands_os::variables;
 pub use allhands_session::data_plane::trees;
@@ -268,7 +270,7 @@ impl Settings {
         &self,
         name: Option<String>,
         keep: Option<Duration>,
-        files: Option<Arc<trees::Inventory>>,
+        files: Option<Arc<trees::RunFiles>>,
         ahead: ReadAhead,
     ) -> Result<UntypedRun> {
         let mut options = self.options.clone();

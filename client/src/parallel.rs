@@ -13,7 +13,6 @@
 //!   reads calls on another thread, and `gate` signals when one is ready.
 //! * `resume` gives the calls of a named run their cache keys, and `previous_results` finds the
 //!   run's cached results. `cached` handles the calls of cached functions.
-//! * `changed_files` names the files that keep a run from resuming, by comparing `file_lists`.
 //! * `initializer` prepares the processes of a call.
 //!
 //! The generic methods in this file only encode calls and decode results. All other code works on
@@ -27,9 +26,7 @@ mod backend;
 pub(crate) mod batch;
 pub(crate) mod batch_context;
 mod cached;
-mod changed_files;
 mod feed;
-mod file_lists;
 mod gate;
 mod gather;
 mod groups;

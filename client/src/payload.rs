@@ -31,7 +31,9 @@ pub use arg::{Arg, to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands
 pub use arguments::ArgWriter;
 pub(crate) use arguments::Arguments;
 pub(crate) use decoder::{Decoder, decoded_result};
-pub(crate) use described::{Echo, compact_form_is_lossy, echo, register_echo, skip_fallbacks};
+pub(crate) use described::{
+    Echo, collect_texts, compact_form_is_lossy, echo, register_echo, skip_fallbacks,
+};
 pub(crate) use detect_err::call_status_of;
 pub use error::{ArgumentError, DecodeError, EncodeError};
 pub(crate) use text::{

@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 pub use crate::id::CacheKey;
+use crate::options::Storage;
 
 /// How the results of a batch are cached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,15 +28,24 @@ pub struct Caching {
     pub refresh: bool,
 }
 
+impl Caching {
+    pub fn storage(&self) -> Storage {
+        match self.namespace.starts_with(RUN_PREFIX) {
+            true => Storage::NamedRun,
+            false => Storage::CachedFunction,
+        }
+    }
+}
+
 /// The results of a named run are cached in a namespace that consists of this prefix and the run's
 /// name.
 pub const RUN_PREFIX: &str = "run:";
 
-/// Extracts a task's cache key, which is the last byte string of its row. The task's batch must
+/// Extracts a task's cache key, which begins the last byte string of its row. The task's batch must
 /// have [`Caching`].
 pub fn key_of(strings: &[&[u8]]) -> Option<CacheKey> {
     let key = strings.last()?;
-    Some(CacheKey((*key).try_into().ok()?))
+    Some(CacheKey(*key.first_chunk()?))
 }
 
 /// A selection of cached results.

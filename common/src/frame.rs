@@ -46,7 +46,10 @@ use serde::{Serialize, de::DeserializeOwned};
 pub const MAGIC: [u8; 4] = *b"AHND";
 
 /// The newest protocol that this build speaks.
-pub const PROTOCOL_VERSION: u16 = 21;
+pub const PROTOCOL_VERSION: u16 = 22;
+
+/// The first protocol version whose leader has a cached result's [reads](crate::reads) checked.
+pub const READS_VERSION: u16 = 22;
 
 // What follows are the versions of the *log*. A stored log keeps its version until a leader raises
 // it, and its entries are applied by that version's rules, so these outlast `OLDEST_VERSION`.

@@ -39,6 +39,7 @@ pub mod planted;
 pub mod policy;
 pub mod program;
 pub mod range;
+pub mod reads;
 pub mod resident;
 pub mod resources;
 pub mod result_refs;

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`BatchOptions`] | how the leader and workers treat the batch | the caller |
 //! | [`Surroundings`], a part of those | the files, variables and job of its tasks | the caller |
+//! | [`Inputs`], another part | how its tasks record what they read | the caller |
 //! | [`Placement`] | where one executor finds those on its machine | the worker |
 //! | [`RunContext`] | what the program of `allhands run` is told | its driver |
 //!
@@ -21,6 +22,7 @@ pub mod surroundings;
 #[cfg(test)]
 mod tests;
 
+use alloc::vec::Vec;
 use core::mem;
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +33,7 @@ pub use self::surroundings::{Surroundings, Tree, Trees, Variables};
 use crate::id::TaskId;
 use crate::limit::{EXECUTOR_RANGES_MAX, WIDE_EXECUTOR_RANGES_MAX};
 use crate::named_fields::{Field, named_fields};
+use crate::path::PathBytes;
 
 named_fields! {
     /// A batch's options for the leader, workers and executors.
@@ -61,8 +64,41 @@ named_fields! {
         pub first_run: Option<TaskId>,
         /// Whether the batch's task is a [driver](crate::wire::driver), which runs a whole program.
         pub is_driver: bool,
+        pub inputs: Inputs,
         ..unknown
     }
+}
+
+named_fields! {
+    /// How the tasks of a batch record [what they read](crate::reads).
+    pub struct Inputs {
+        /// Whether they record it at all: their results are stored, or go into one that is. Such
+        /// tasks get executors of their own, which record from their start.
+        pub are_recorded: bool,
+        /// Set if the batch's own results are stored. The calls of its tasks do not inherit that.
+        pub storage: Option<Storage>,
+        /// Whether calls must use no stored result, since the leader may not have it checked.
+        pub are_uncheckable: bool,
+        /// The paths of `files` and `share`. They count whole for a task that starts a command.
+        pub named_paths: Vec<PathBytes>,
+        /// A digest of the working directory and the paths to which tasks may write.
+        pub outputs_digest: Option<[u8; 16]>,
+        /// A digest of all variables that the tasks are given. Only an interpreter has one, whose
+        /// libraries read variables at their import.
+        pub variables_digest: Option<[u8; 16]>,
+        /// In a named run, a digest of the named paths that its own calls' changes do not alter.
+        pub run_files: Option<[u8; 16]>,
+        /// In a named run of an embedded cluster, the file in which tasks log what they write.
+        pub write_log: Option<PathBytes>,
+        ..unknown
+    }
+}
+
+/// Why the results of a batch are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Storage {
+    CachedFunction,
+    NamedRun,
 }
 
 impl BatchOptions {
@@ -84,7 +120,9 @@ impl BatchOptions {
     pub fn inherit(&mut self, outer: &Self) {
         // As one field, a single variable of our own would hide all of the outer ones.
         let own = mem::take(&mut self.surroundings.variables);
+        let storage = self.inputs.storage;
         self.fill_from(outer);
+        self.inputs.storage = storage;
 
         let variables = &mut self.surroundings.variables;
         variables.retain(|(name, _)| own.iter().all(|(own_name, _)| own_name != name));

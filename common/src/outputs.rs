@@ -3,7 +3,7 @@
 //! attempt, and are cached and stored with the result.
 //!
 //! ```text
-//! after the names   provenance, own files, or both in this order
+//! after the names   reads, provenance, own files: each if there are any
 //! provenance        2 | length u32 LE | what the task passes on from earlier tasks
 //! own files         0 | archive,  or  1 | the reference of a blob with the archive
 //! archive           length u64 LE | encoded list of entries | the bytes of each file
@@ -14,6 +14,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
+use crate::reads::Reads;
 use crate::result_refs::ResultRefs;
 use crate::segment::Segment;
 
@@ -96,9 +97,10 @@ pub fn rows_with_files(segment: &Segment) -> impl Iterator<Item = u32> {
     rows.filter(|row| split_trailer(segment, *row).is_some())
 }
 
-/// Splits what follows a row's names into the provenance and the task's own files.
+/// Splits what follows a row's names and [reads](Reads) into the provenance and the task's own files.
 fn split_trailer(segment: &Segment, row: u32) -> Option<(Option<&[u8]>, &[u8])> {
     let (_, trailer) = ResultRefs::decode_with_outputs(segment.result_refs(row)?).ok()?;
+    let (_, trailer) = Reads::split_off(trailer);
     let (&PROVENANCE_TAG, rest) = trailer.split_first()? else { return Some((None, trailer)) };
     let (length, rest) = rest.split_first_chunk()?;
     let (provenance, own) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;

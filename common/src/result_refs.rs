@@ -2,8 +2,8 @@
 //! that the cluster can keep the arrays alive without decoding the result.
 //!
 //! The encoded [`ResultRefs`] are the second byte string of an outcome. That string is present if
-//! the result has array handles, is itself stored as a blob, or comes with [output
-//! files](crate::outputs). The output files follow the references in the same string.
+//! the result has array handles, is itself stored as a blob, or comes with
+//! [reads](crate::reads) or [output files](crate::outputs). Those follow in the same string.
 
 use alloc::vec::Vec;
 
@@ -40,8 +40,8 @@ impl ResultRefs {
         Self::decode_with_outputs(string).map(|(refs, _)| refs)
     }
 
-    /// Like [`Self::decode`], but also returns the remaining bytes: the encoded [output
-    /// files](crate::outputs::Outputs), if any.
+    /// Like [`Self::decode`], but also returns the remaining bytes: the encoded
+    /// [reads](crate::reads) and [output files](crate::outputs::Outputs), if any.
     ///
     /// # Errors
     /// As for [`Self::decode`].

@@ -39,6 +39,7 @@ from allhands._submit._session import init, put, shutdown, wait_all
 from allhands._task import Cache, Task, task
 from allhands._task_context import Context, cancel_group, context
 from allhands._unchanged._block import pools
+from allhands._worker import _lookup_hooks
 
 __version__ = _native.VERSION
 
@@ -83,3 +84,4 @@ __all__ = [
 
 _released_names.apply()
 _plugin.install()
+_lookup_hooks.install()

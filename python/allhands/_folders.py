@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from allhands import _reads
 from allhands._native import STARTUP
 
 
@@ -59,6 +60,7 @@ def as_namespace(path: str) -> str:
     return os.fsencode(path).decode(errors="backslashreplace")
 
 
+@_reads.unobserved
 def place_of(path: str, *, may_create: bool) -> Place:
     """Read the marker in the directory `path`. With `may_create`, create it if it is missing."""
     file = f"{path}/joblib/allhands/.gitignore"

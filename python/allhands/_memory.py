@@ -1,20 +1,22 @@
 """`joblib.Memory` on the cluster's cache. The caller computes a missing result."""
 
 import inspect
+import itertools
 import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, overload
 
-from allhands import _folders, _native
-from allhands._caching import _cache
+from allhands import _folders, _native, _reads
+from allhands._caching import _cache, _notices
 from allhands._caching._entry import Entry
 from allhands._errors import ClusterError
 from allhands._submit import _coroutines, _session, _warnings
 from allhands._units import seconds, size_in_bytes
+from allhands._worker import _nesting
 from allhands._wrapper import Wrapper, names_of
 
 P = ParamSpec("P")
@@ -460,8 +462,9 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
                 other.result()
             if not refresh and (result := call.cached(entry.request("reserve"), explains=True)):
                 return take(result)
-            with entry.computing(), call.computing():
-                return take(call.store(time.perf_counter(), finish(self.func(*args, **kwargs))))
+            with call.computing() as recording:
+                begun = time.perf_counter()
+                return take(call.store(recording, begun, finish(self.func(*args, **kwargs))))
 
     async def _get_async(
         self, args: Any, kwargs: Any, take: Callable[[_Result], Any], refresh: bool = False
@@ -477,8 +480,9 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
                 await _coroutines.wait_done(request := entry.request("reserve"))
                 if result := call.cached(request, explains=True):
                     return take(result)
-            with entry.computing(), call.computing():
-                return take(call.store(time.perf_counter(), await self.func(*args, **kwargs)))
+            with call.computing() as recording:
+                begun = time.perf_counter()
+                return take(call.store(recording, begun, await self.func(*args, **kwargs)))
 
 
 class NotMemorizedFunc(MemorizedFunc[P, T]):
@@ -512,7 +516,8 @@ class _CachedCall:
         self._location = location
         self._place = location.place()
         self._keyed = _cache.KeyedCall(caching, (memorized.func, args, kwargs), *self._place)
-        self.computing = self._keyed.computing
+        self._arguments = args, kwargs
+        self._group = _group_of(memorized.func)
 
         self.entry = caching.entry(self._keyed.address)
         self._reference: MemorizedResult[Any] = MemorizedResult(caching, self._keyed.address)
@@ -522,7 +527,7 @@ class _CachedCall:
     def cached(self, request: _native.Execution, explains: bool = False) -> _Result | None:
         """With `explains`, a miss that is due to changed code says so."""
         if found := self.entry.read(self.entry.response(request)):
-            return self._validated(found[0], self._reference)
+            return self._validated(found[0], self._reference, explains)
 
         if self._keyed.setting == "any-build":
             return self._of_other_code()
@@ -530,9 +535,21 @@ class _CachedCall:
             self._keyed.explain_miss(is_certain=True)
         return None
 
-    def store(self, begun: float, value: object) -> _Result:
+    @contextmanager
+    def computing(self) -> Iterator[_native.Recording]:
+        """Run the function in this block, and record what it reads."""
+        texts = _reads.texts_in(*self._arguments)
+        with self.entry.computing(), self._keyed.computing():
+            recording = _native.Recording(self._group, texts, self._keyed.open_files)
+            with closing(recording):
+                yield recording
+
+    def store(self, recording: _native.Recording, begun: float, value: object) -> _Result:
         metadata = {"time": time.time(), "duration": time.perf_counter() - begun}
-        is_cached = self.entry.store((value, metadata, b""), metadata["duration"])
+        session = _session.current()
+        record = recording.finish(session.inputs if session else None)
+
+        is_cached = self.entry.store((value, metadata, record), metadata["duration"])
         return _Result(value, metadata, self._reference if is_cached else None)
 
     def _of_other_code(self) -> _Result | None:
@@ -540,7 +557,7 @@ class _CachedCall:
         for address in self._other_addresses():
             entry = self._caching.entry(address)
             if found := entry.read(entry.find()):
-                return self._validated(found[0], MemorizedResult(self._caching, address))
+                return self._validated(found[0], MemorizedResult(self._caching, address), True)
         return None
 
     def _other_addresses(self) -> Iterator[_cache.Address]:
@@ -548,13 +565,31 @@ class _CachedCall:
         for namespace, key in self._keyed.released.memory_keys(self._place, str(self._location)):
             yield _cache.Address(namespace, None, key)
 
-    def _validated(self, stored: Any, reference: MemorizedResult[Any]) -> _Result | None:
+    def _validated(self, stored: Any, reference: MemorizedResult[Any], explains: bool) -> _Result | None:
         value, metadata = stored[:2]
+
+        # Releases up to 0.1.5 have recorded nothing.
+        record = stored[2] if reference._version is not None else b""
+        if record and (change := _native.check_reads(record, self._group)):
+            if explains:
+                _notices.tell_of_reads(self._caching.name, change)
+            return None
+
         if self._is_valid:
             arguments = {name: repr(one) for name, one in self._keyed.arguments.items()}
             if not self._is_valid(metadata | {"input_args": arguments}):
                 return None
         return _Result(value, metadata, reference)
+
+
+_groups = itertools.count(1)
+
+
+def _group_of(function: Any) -> int:
+    """Calls with the same number never run inside each other, though they may run side by side."""
+    code = getattr(function, "__code__", None)
+    may_recurse = code is None or code.co_name in (*code.co_names, *code.co_freevars)
+    return next(_groups) if may_recurse or _nesting.computing.get() else id(code)
 
 
 class Memory:
@@ -662,8 +697,9 @@ class Memory:
     ) -> Any:
         """Decorate a function so that its results are cached.
 
-        A stored result is used if the arguments and the code are the same. The code is the function
-        with the definitions and globals that it reaches, and the versions of the packages they use.
+        A stored result is used if the arguments, the code and what the call has read are the same.
+        The code is the function with the definitions and globals that it reaches, and the versions
+        of the packages they use. A call reads files, folders and environment variables.
 
         Parameters
         ----------

@@ -143,6 +143,7 @@ class Surroundings:
         tasks_max: int | None = None,
         chain: str | None = None,
         shutdown_pipes: list[str] = ...,
+        variables_digest: bytes | None = None,
     ) -> None: ...
     def __or__(self, other: Surroundings) -> Surroundings: ...
     @property
@@ -466,14 +467,13 @@ def name_environment(
 
 @final
 class RunFiles:
-    """The files that a named run reads. `paths` are those of `files`, `outputs` and `share`."""
+    """The logs of what a named run changes. `paths` are those of `files`, `outputs` and `share`."""
 
     def __new__(
         cls, name: str, paths: tuple[list[str], list[str], list[str]], script: str, is_remote: bool
     ) -> RunFiles: ...
-    @property
-    def digest(self) -> bytes:
-        """A digest of their paths and contents, without what the run itself has written."""
+    def released_digest(self) -> bytes | None:
+        """What has stood for the named files in the keys of releases up to 0.1.5."""
     def end(self, is_complete: bool) -> None: ...
 
 def allow_stored_outputs(outputs: list[str]) -> None:
@@ -525,8 +525,50 @@ def note_miss(path: str) -> None:
 def note_command() -> None:
     """Record that a task starts a subprocess, whose file accesses cannot be observed."""
 
-def skip_listing() -> None:
-    """Exclude this thread's next directory listing from the warnings about missing files."""
+def skip_listing(skips: bool) -> None:
+    """Leave this thread's next directory listing unobserved, or take that back."""
+
+def start_observing(installation: list[str]) -> None:
+    """Begin to record reads. `installation` has the directories of Python and its packages."""
+
+def observe_imports(is_importing: bool, modules: list[str]) -> None:
+    """Tell whether an import is running, and the files of the modules that are new."""
+
+def pause_observing(is_paused: bool) -> bool:
+    """Pause or resume the observation of this thread. Returns whether it was paused."""
+
+def is_recording() -> bool:
+    """Whether the reads of any call in this process are being recorded."""
+
+def note_read_variable(name: bytes, value: bytes | None) -> None: ...
+def note_changed_variable(name: bytes) -> None: ...
+def note_all_variables() -> None: ...
+def is_of_login(name: bytes) -> bool:
+    """Whether a variable describes a machine, a terminal or a login."""
+
+def prepare_fork() -> None: ...
+def task_duty() -> str:
+    """What the running task must do about its reads.
+
+    With "record" it names its arguments. With "rehearse" it only applies its context, and returns.
+    """
+
+def name_task_arguments(texts: list[str]) -> None: ...
+def check_reads(record: bytes, group: int) -> str | None:
+    """Say why a result with this record must not be used, or return None if it may be."""
+
+def name_inputs(paths: tuple[list[str], list[str], list[str]]) -> Surroundings:
+    """What tasks are told of `files`, `outputs` and `share`, to record what they read."""
+
+@final
+class Recording:
+    """Records what one call reads. Calls of one `group` never run inside each other."""
+
+    def __new__(cls, group: int, texts: list[str], open_files: list[str]) -> Recording: ...
+    def finish(self, files: list[str] | None) -> bytes:
+        """Return the record. `files` are the paths that a program has named."""
+    def close(self) -> None: ...
+
 
 def follow_loader() -> None:
     """Start observing the file accesses of shared libraries loaded since the last call."""

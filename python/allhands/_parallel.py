@@ -448,15 +448,13 @@ class Parallel:
     def _run_files(self) -> _native.RunFiles | None:
         if not (self._is_resumable() and is_usable()):
             return None
-        files, _, shared = paths = _session.session().files.current()
-        if not files and not shared:
-            return None
+        paths = _session.session().files.current()
         return _native.RunFiles(
             str(self._name), paths, _launcher.script_path(), not _session.is_embedded()
         )
 
-    def _digests(self, caller: Caller, files: bytes | None) -> "CallHasher | None":
-        if not (self._is_resumable() and is_usable()):
+    def _digests(self, caller: Caller, files: _native.RunFiles | None) -> "CallHasher | None":
+        if files is None:
             return None
         from allhands._caching._resume import CallHasher, Settings
 
@@ -466,8 +464,8 @@ class Parallel:
 
         # joblib sets this one, and may or may not be imported at another start.
         variables = [one for one in own_variables() if one[0] != b"KMP_INIT_AT_FORK"]
-        settings = Settings(env, variables, files, initializer, _session.outputs())
-        return CallHasher(str(self._name), settings)
+        settings = Settings(env, variables, initializer, _session.outputs())
+        return CallHasher(str(self._name), settings, files)
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Run the calls and yield their results, several at a time, as lists.
@@ -562,7 +560,7 @@ class Parallel:
 
         caller = self._caller(is_single=False, size=tasks.batch_size)
         files = self._run_files()
-        digests = self._digests(caller, files.digest if files else None)
+        digests = self._digests(caller, files)
         name = self._name if digests or not self._is_resumable() else None
 
         # A resumable run is sent ahead like a list, since only sent calls outlive the program.

@@ -16,7 +16,7 @@ from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any, TypeAlias
 
-from allhands import _native
+from allhands import _native, _reads
 from allhands._errors import InitializerError
 from allhands._formatting import error_text
 from allhands._native import STARTUP
@@ -63,7 +63,6 @@ def main(loader: list[str]) -> None:
     _script.clear_main()
     _module_settings.is_program = _reuse.may_report = False
     _identity.become_child()
-    _imports.watch()
     _shutdown.flush_at_exit()
     _workspace.make_copies_writable()
     _lookup_hooks.guard_searches()
@@ -162,10 +161,16 @@ class _Runner:
         try:
             pickled = None if arguments else parcels.pop(0)
             self._apply_context(parcels[2:])
+            if (duty := _native.task_duty()) == "rehearse":
+                return (b"", [], []), None
+
             prelude = _load(self._load_function, parcels[0], parcels[1])
             args, kwargs = arguments or _load(unpack_arguments, pickled, prelude.definitions)
             retry_when = prelude.retry_when
             self._begin_task(prelude.ancestry)
+            if duty:
+                _native.name_task_arguments(_reads.texts_in(args, kwargs))
+
             is_loaded = True
             begun = time.perf_counter()
             value = _coroutines.result(as_scheduled(prelude.function)(*args, **kwargs or {}))
@@ -183,8 +188,14 @@ class _Runner:
         """
         captured = _output.begin(self._is_exclusive)
         self._current_batch = None
+        duty = _native.task_duty()
         try:
             with self._load_lock:
+                if duty == "rehearse":
+                    self._apply_context(_native.shared_parcels()[2:])
+                    _end_task()
+                    return (None,)
+
                 loaded = self._enter_batch(batch)
                 function, args, kwargs = loaded.call_of(*row)
                 self._begin_task(loaded.prelude.ancestry)
@@ -192,9 +203,12 @@ class _Runner:
         except BaseException as error:
             _end_task()
             return _pack_exception(error, captured, None, True)
+
+        if duty:
+            _native.name_task_arguments(_reads.texts_in(args, kwargs))
         if self._is_exclusive:
             self._current_batch = loaded
-            if not row[3] and self._tasks_left < 0:
+            if not row[3] and not duty and self._tasks_left < 0:
                 _native.stay_ready(loaded.plain_function(), loaded.unpickle_call)
         try:
             value = function(*args, **kwargs or {})

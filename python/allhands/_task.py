@@ -315,7 +315,7 @@ class Task(Wrapper, Generic[P, T]):
         """Return where the cluster is to look for the call's result, and to store it."""
         # Output paths are part of the key: a result cached without them could not restore the
         # files.
-        outputs = _session.outputs()
+        outputs = _session.relative_outputs()
         keyed = KeyedCall(caching, (self.func, args, kwargs), self._namespace, outputs)
 
         if keyed.setting != "any-build":
@@ -326,9 +326,8 @@ class Task(Wrapper, Generic[P, T]):
 
         if caching.has_result(keyed.address):
             return keyed.address
-        released = [
-            Address(self._namespace, None, key) for key in keyed.released.task_keys(outputs)
-        ]
+        keys = keyed.released.task_keys(_session.outputs())
+        released = [Address(self._namespace, None, key) for key in keys]
         return next(filter(caching.has_result, keyed.of_other_code() + released), keyed.address)
 
 

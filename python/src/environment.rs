@@ -70,13 +70,8 @@ pub(crate) fn note_command() {
 }
 
 #[pyfunction]
-pub(crate) fn skip_listing() {
-    workspace::skip_listing();
-}
-
-#[pyfunction]
 pub(crate) fn follow_loader() {
-    interpreter::observe_new_libraries();
+    interpreter::observe::observe_new_libraries();
 }
 
 #[pyfunction]

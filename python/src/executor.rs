@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use allhands::interpreter::task_reads::{self, Duty};
 use allhands::interpreter::{self, CallStatus, Codec, Hooks};
 use pyo3::intern;
 use pyo3::prelude::*;
@@ -144,7 +145,8 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
         READY.take();
         // Decoding may fetch arrays, so the GIL is released meanwhile.
         let decode = |handles| py.detach(|| interpreter::decode::<Handles>(handles));
-        let handles = match strings.get(3).copied().map(decode).transpose() {
+        let handles = strings.get(3).filter(|_| task_reads::duty() != Duty::Rehearsal);
+        let handles = match handles.copied().map(decode).transpose() {
             Ok(handles) => handles.unwrap_or_default(),
             Err(message) => return Ok(CallStatus::BadArgument { position: 3, message }),
         };

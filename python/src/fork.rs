@@ -16,6 +16,7 @@ static FORK_DEPTH: AtomicU32 = AtomicU32::new(0);
 pub(crate) fn forked() {
     FORK_DEPTH.fetch_add(1, Ordering::Relaxed);
     forget_burst();
+    allhands::interpreter::reads::forked();
 }
 
 /// Forgets the parent's session, so that a forked child can open its own. This is not done at the

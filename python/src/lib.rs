@@ -23,6 +23,7 @@ mod options;
 mod outcome;
 mod plain;
 mod plan;
+mod reads;
 mod repeated;
 mod run;
 mod session;
@@ -48,7 +49,7 @@ mod _native {
     use crate::environment::{
         add_module, advice_for, assigned, assignments, become_template, enter_view, follow_loader,
         is_of_machine, named_by_variables, note_command, note_initialized, note_miss,
-        note_variable, skip_listing, take_warnings, umask,
+        note_variable, take_warnings, umask,
     };
     #[pymodule_export]
     use crate::execution::{Execution, TentativeRead, Watch};
@@ -74,6 +75,12 @@ mod _native {
     #[pymodule_export]
     use crate::plan::Plan;
     #[pymodule_export]
+    use crate::reads::{
+        Recording, check_reads, is_of_login, is_recording, name_task_arguments, note_all_variables,
+        note_changed_variable, note_read_variable, observe_imports, pause_observing, prepare_fork,
+        skip_listing, start_observing, task_duty,
+    };
+    #[pymodule_export]
     use crate::run::{Part, Run};
     #[pymodule_export]
     use crate::session::{
@@ -86,7 +93,7 @@ mod _native {
         Startup, Surroundings, encode_run_context, executor_mark, reread_startup,
     };
     #[pymodule_export]
-    use crate::trees::{RunFiles, allow_stored_outputs, name_environment, name_files};
+    use crate::trees::{RunFiles, allow_stored_outputs, name_environment, name_files, name_inputs};
     #[pymodule_export]
     use crate::wait::poll_with;
 

@@ -152,7 +152,7 @@ impl Run {
     ) -> PyResult<Self> {
         let (per_slot, calls, grows, fills_spare_slots) = ahead;
         let ahead = ReadAhead { per_slot, calls, grows, fills_spare_slots };
-        let files = files.map(|files| Arc::clone(&files.inventory));
+        let files = files.and_then(|files| files.0.clone());
         let open = || options.settings.open(name, keep.map(duration_from_seconds), files, ahead);
         let mut run = py.detach(open).map_err(from_cluster_error)?;
         run.update_window();

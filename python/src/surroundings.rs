@@ -24,7 +24,8 @@ impl Surroundings {
         variables=BTreeMap::new(), *, is_exclusive=None, affinity=None, environment_stamp=None,
         run=None, reload_count=None, import_path=Vec::new(), module_folders=Vec::new(),
         activation=None, local_outputs=Vec::new(), has_template=false, template_imports=None,
-        pool=None, initializer_digest=None, tasks_max=None, chain=None, shutdown_pipes=Vec::new()
+        pool=None, initializer_digest=None, tasks_max=None, chain=None, shutdown_pipes=Vec::new(),
+        variables_digest=None
     ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords")]
     fn new(
@@ -45,6 +46,7 @@ impl Surroundings {
         tasks_max: Option<i64>,
         chain: Option<String>,
         shutdown_pipes: Vec<PathBuf>,
+        variables_digest: Option<[u8; 16]>,
     ) -> Self {
         let process = PythonProcess {
             pool,
@@ -73,6 +75,7 @@ impl Surroundings {
         options.surroundings.variables = variables.into_iter().collect();
         options.surroundings.trees.python.stamp = environment_stamp;
         options.surroundings.python = python;
+        options.inputs.variables_digest = variables_digest;
         Self(options)
     }
 

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use allhands::interpreter::trees::{Check, Inventory, NamedPaths, RunLog};
+use allhands::interpreter::trees::{Check, NamedPaths};
 use allhands::interpreter::{RootKind, Selection, trees};
 use allhands_common::options::BatchOptions;
 use pyo3::prelude::*;
@@ -54,19 +54,20 @@ pub(crate) fn name_files(
     Ok(Surroundings(options))
 }
 
+/// What tasks are told of the paths, to record what they read.
+#[pyfunction]
+pub(crate) fn name_inputs(paths: Paths) -> Surroundings {
+    Surroundings(BatchOptions { inputs: named(paths).inputs(), ..BatchOptions::default() })
+}
+
 #[pyfunction]
 pub(crate) fn allow_stored_outputs(outputs: Vec<PathBuf>) {
     NamedPaths { outputs, ..NamedPaths::default() }.allow_stored_outputs();
 }
 
-/// The files that a named run reads.
+/// The logs of what the calls of a named run change.
 #[pyclass(module = "allhands._native")]
-pub(crate) struct RunFiles {
-    #[pyo3(get)]
-    digest: [u8; 16],
-    pub(crate) inventory: Arc<Inventory>,
-    log: Option<RunLog>,
-}
+pub(crate) struct RunFiles(pub(crate) Option<Arc<trees::RunFiles>>);
 
 #[pymethods]
 impl RunFiles {
@@ -78,14 +79,19 @@ impl RunFiles {
         script: PathBuf,
         is_remote: bool,
     ) -> PyResult<Self> {
-        let begun = py.detach(|| named(paths).begin_run(name, Some(&script), is_remote));
-        let (inventory, log) = begun.map_err(|error| from_cluster_error(error.into()))?;
-        Ok(Self { digest: inventory.digest, inventory: inventory.into(), log })
+        let begin = || trees::RunFiles::begin(name, named(paths), Some(&script), is_remote);
+        let files = py.detach(begin).map_err(|error| from_cluster_error(error.into()))?;
+        Ok(Self(Some(files.into())))
+    }
+
+    fn released_digest(&self, py: Python<'_>) -> PyResult<Option<[u8; 16]>> {
+        let Some(files) = &self.0 else { return Ok(None) };
+        py.detach(|| files.released_digest()).map_err(|error| from_cluster_error(error.into()))
     }
 
     fn end(&mut self, is_complete: bool) {
-        if let Some(log) = self.log.take().filter(|_| !is_complete) {
-            log.fail();
+        if let Some(files) = self.0.take() {
+            files.end(is_complete);
         }
     }
 }

@@ -329,10 +329,11 @@ PROJECT = {
             from shop import taxes
             parts = helper(x), Model().weight, util.top(), util.HANDLERS["a"](), net(Price())
             parts += later.get(), taxes.VAT, util.PATCHED, os.environ["SEED"]
+            parts += open("direct.txt").read(), util.lazy(), later.LOADED, util.variable("SE" + "T")
             return repr(parts).replace(" ", "")
     """,
     "util.py": """
-        import functools
+        import functools, os
         LIMIT = <limit>
         OTHER = <_other>
         PATCHED = None
@@ -344,6 +345,9 @@ PROJECT = {
         BUILT = build()
         @functools.cache
         def mid(): return LIMIT, BUILT, <mid>
+        @functools.cache
+        def lazy(): return open("lazy.txt").read()
+        def variable(name): return os.getenv(name + "TING")
         def top(): return [mid() for _ in range(1)]
         @functools.lru_cache(maxsize=3)
         def plot(): return <_plot>
@@ -355,10 +359,15 @@ PROJECT = {
     "effect.py": "import util\nutil.PATCHED = <patched>",
     "later.py": """
         from shop.base import Base
+        LOADED = open("imported.txt").read()
         def inner(): return <inner>
         def get(): return inner(), Base.unit
         def unused(): return <_later>
     """,
+    "direct.txt": "<direct>",
+    "lazy.txt": "<lazy>",
+    "imported.txt": "<imported>",
+    "unread.txt": "<_unread>",
     "shop/__init__.py": "",
     "shop/base.py": "class Base:\n unit = <unit>\n def total(self): return <total>",
     "shop/taxes.py": "VAT = <vat>\nTIP = <_tip>",
@@ -378,8 +387,8 @@ PROJECT = {
 def test_random_edits_give_the_results_of_the_uncached_function(start, seed, steps):
     draw = random.Random(seed)
     slots = {part.partition(">")[0] for text in PROJECT.values() for part in text.split("<")[1:]}
-    numbers = dict.fromkeys([*sorted(slots), "variable"], 0)
-    stored = {}
+    numbers = dict.fromkeys([*sorted(slots), "variable", "setting"], 0)
+    stored, last_inputs = {}, None
 
     for _ in range(steps):
         # Few values, so that edits are often undone.
@@ -388,13 +397,20 @@ def test_random_edits_give_the_results_of_the_uncached_function(start, seed, ste
 
         files = {}
         for file, text in PROJECT.items():
-            files[file] = "# A comment.\n" * draw.randrange(3) + textwrap.dedent(text)
+            comments = "# A comment.\n" * draw.randrange(3) * file.endswith(".py")
+            files[file] = comments + textwrap.dedent(text)
             for name, number in numbers.items():
                 files[file] = files[file].replace(f"<{name}>", str(number))
 
         # Tasks import only the modules that their function needs.
         script = files.pop("program.py").replace("import later", "import effect, later")
-        ended = start(script + ALL_WAYS + "print(work(1))", files, SEED=str(numbers["variable"]))
+        variables = {"SEED": str(numbers["variable"]), "SETTING": str(numbers["setting"])}
+        ended = start(script + ALL_WAYS + "print(work(1))", files, **variables)
         *cached, uncached = values(ended)
         assert cached == [uncached] * 3, numbers
+
+        # For each code, the cache keeps the result of the latest files and variables.
+        inputs = [numbers[name] for name in ("direct", "lazy", "imported", "setting")]
+        if inputs != last_inputs:
+            stored, last_inputs = {}, inputs
         assert stored.setdefault(uncached, ended.stdout) == ended.stdout, numbers

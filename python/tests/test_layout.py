@@ -25,9 +25,6 @@ FILES = {
     if file.stem != "__init__"
 }
 
-#: Pickles that release 0.1.1 wrote, by running `released.py`.
-RELEASED = json.loads(Path(__file__).with_name("released.json").read_text())
-
 #: The pickle that release 0.1.0 cached for an instance of a script's `class Point`.
 POINT = bytes.fromhex(
     "80059542010000000000008c12616c6c68616e64732e5f7069636b6c696e67948c0e5f636c6173735f6f665f6d61"
@@ -39,6 +36,11 @@ POINT = bytes.fromhex(
     "6d6f64756c655f5f94680c8c0d5f5f736c6f746e616d65735f5f945d94757d9486948652302e9486945294298194"
     "7d948c0178944b0173622e"
 )
+
+
+def as_released(kind):
+    """The pickles or keys that release 0.1.1 wrote, by running `released.py`."""
+    return json.loads(Path(__file__).with_name("released.json").read_text())[kind]
 
 
 def imports(nodes):
@@ -78,7 +80,7 @@ def test_pickle_can_have_a_released_name_before_the_package_is_imported(program)
 
 
 def test_pickles_of_releases_load():
-    loaded = {name: pickle.loads(bytes.fromhex(one)) for name, one in RELEASED["pickles"].items()}
+    loaded = {name: pickle.loads(bytes.fromhex(one)) for name, one in as_released("pickles").items()}
     assert loaded["view"] == b"abc"
     assert loaded["enum of the script"].name == "BUY"
     assert loaded["memoized"](3) == loaded["task"].func(2, 3) == 8
@@ -95,11 +97,11 @@ def test_pickles_name_the_modules_that_the_previous_release_has():
         return {text for text in texts if text.startswith("allhands.")}
 
     for name, data in released.stored().items():
-        assert modules(data) == modules(bytes.fromhex(RELEASED["pickles"][name])) != set(), name
+        assert modules(data) == modules(bytes.fromhex(as_released("pickles")[name])) != set(), name
 
 
 def test_cache_keys_of_the_packages_own_objects_are_those_of_the_previous_release():
-    assert released.keys() == RELEASED["keys"]
+    assert released.keys() == as_released("keys")
 
 
 def test_keys_cover_our_functions_as_they_were_released_even_after_a_rewrite(monkeypatch):

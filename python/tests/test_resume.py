@@ -190,8 +190,8 @@ def test_resumed_run_recomputes_calls_after_an_input_file_changes(cluster, progr
         print(*allhands.Parallel(name=sys.argv[1])([read()])[0])
     """
     name = uuid.uuid4().hex
-    first, changed, restored = (program(script, name, text).stdout.split() for text in "aba")
-    assert (first[0], changed[0], restored) == ("a", "b", first)
+    first, changed, again = (program(script, name, text).stdout.split() for text in "abb")
+    assert (first[0], changed[0], again) == ("a", "b", changed)
 
 
 @pytest.mark.usefixtures("_shared_disk")
@@ -235,16 +235,12 @@ def test_run_that_can_use_no_earlier_result_says_so_once(program):
     assert [program(text, word).stderr.count(notice) for word in "aab"] == [0, 0, 1]
 
 
-def test_run_that_begins_afresh_names_the_file_and_ignores_checkpoints(program, project):
+def test_run_ignores_shared_files_that_its_calls_do_not_read(program, project):
     text = """
-        import allhands
+        import allhands, os
         allhands.init(share=["."])
-        allhands.Parallel(2, name="changed files")([allhands.delayed(abs)(-1)])
+        print(allhands.Parallel(2, name="other files")([allhands.delayed(os.urandom)(8)]))
     """
-    variables = {"ALLHANDS_DRIVER_CHECKPOINTS": str(project / "train.log")}
-    notices = []
-    for name in ["input", "train.log", "input"]:
-        (project / name).write_text(str(len(notices)))
-        notices.append(program(text, **variables).stderr)
-    assert "reusing 1 of 1" in notices[1]
-    assert "an earlier start's (changed: input)\n" in notices[2]
+    first = program(text).stdout
+    (project / "train.log").write_text("new")
+    assert program(text).stdout == first

@@ -105,9 +105,10 @@ use quote::quote;
 /// fn rate(currency: &str, day: u32, log: bool) -> Result<f64, Failure> { ... }
 /// ```
 ///
-/// Use `cache` for functions whose result depends only on their arguments. Errors, panics,
-/// cancelled calls and results that hold executions are not cached. `rate::delayed(..).refresh()`
-/// recomputes a result. Return large data as a `Shared`, which a hit maps instead of decoding.
+/// A stored result is used if the code, the arguments, and the files and variables that the call has
+/// read are as they were. Errors, panics, cancelled calls and results that hold executions are not
+/// cached. `rate::delayed(..).refresh()` recomputes a result. Return large data as a `Shared`, which
+/// a hit maps instead of decoding.
 ///
 /// | `cache(...)` | meaning | default |
 /// |---|---|---|

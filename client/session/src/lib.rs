@@ -34,6 +34,7 @@ pub mod link;
 pub mod listeners;
 mod lookups;
 pub mod notice;
+pub mod old_coordinators;
 mod originals;
 pub mod outputs;
 mod pipelines;

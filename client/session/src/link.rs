@@ -26,6 +26,7 @@ use tokio::time::timeout;
 
 use super::NoLink;
 use crate::certificates;
+use crate::old_coordinators;
 
 /// The client's end of the channel to an embedded cluster.
 pub type ClientChannel = Channel<FromClient, ToClient>;
@@ -94,13 +95,15 @@ impl Links {
     /// Keeps a link to the coordinator at `address` until the session ends. At that point a
     /// connected link flushes its queue, and a connection attempt is abandoned.
     async fn maintain_link(self: Rc<Self>, peer: Peer, address: HostPort) {
+        let address_name = address.name().to_owned();
         let endpoint = self.endpoint.clone();
         let dialler =
             Dialler { endpoint, address, purpose: Purpose::Client, build_version: BUILD_VERSION };
         let is_connected = Cell::new(false);
         let keeping = dialler.keep_connected(|event| {
             let duplicate = match &event {
-                Event::Up { coordinator, .. } => {
+                Event::Up { coordinator, version, .. } => {
+                    old_coordinators::note(&address_name, *version);
                     is_connected.set(true);
                     certificates::warn_if_expiring(self.endpoint.identity());
                     coordinator

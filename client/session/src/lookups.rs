@@ -17,14 +17,6 @@ use rustix::fs::{Access, access};
 use crate::data_plane::trees;
 use crate::libraries;
 
-/// The environment variables that describe a machine, a terminal or a login. Libraries routinely
-/// read them, so reading one causes no warning. `*` matches any text.
-const MACHINE_ENV_PATTERNS: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
-    FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* \
-    MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS \
-    RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
-    VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
-
 /// What has gone wrong with a file, for which sharing it is the remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Problem {
@@ -148,10 +140,5 @@ fn whole_environment_warning() -> Option<String> {
 }
 
 fn is_machine_variable(name: &str) -> bool {
-    let matches_name = |pattern: &str| match pattern.split_once('*') {
-        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
-        None => name == pattern,
-    };
-    variables::is_machine_specific(name.as_bytes())
-        || MACHINE_ENV_PATTERNS.split(' ').any(matches_name)
+    variables::is_of_login(name.as_bytes())
 }

@@ -27,6 +27,7 @@ use allhands_calls::caller_span::CallerSpan;
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::outbox::TaskArguments;
 use allhands_calls::promise::{Promise, PromiseParams, Settled};
+use allhands_calls::reads;
 use allhands_calls::submission::Submission;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobId;
@@ -412,6 +413,8 @@ impl Session {
         if rows_with_files(&segment).next().is_some() {
             return;
         }
+        reads::include_outcomes(&segment);
+
         let mut table = self.submits.table();
         let hits = table.batches.get_mut(&id).map(|batch| batch.record_cache_hits(range, &segment));
         drop(table);

@@ -5,12 +5,14 @@ use std::sync::OnceLock;
 
 use allhands_calls::lookups::{Kind, Lookup, glob_matches};
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::wire::note::NOTICE_TOPIC_PREFIX;
 use allhands_os::sync::Mutex;
 use allhands_os::variables;
 
 use crate::advice::{Advice, Syntax};
 use crate::data_plane::trees::{self, late_files};
 use crate::lookups::{Problem, env_variable_warning, has_other_file, problem_of};
+use crate::notice::notice;
 use crate::program::SCRIPT;
 pub use crate::warning_queue::take_pending;
 use crate::warning_queue::{check_and_warn, warn};
@@ -41,8 +43,9 @@ pub(crate) struct Warnings {
 impl Warnings {
     /// Warns, unless there was already a warning on the subject `about`.
     pub(crate) fn warn(&self, about: String, text: String) {
+        let is_notice = about.starts_with(NOTICE_TOPIC_PREFIX);
         if insert_bounded(&self.warned_subjects, about, WARNINGS_MAX) {
-            warn(text);
+            if is_notice { notice(text) } else { warn(text) }
         }
     }
 

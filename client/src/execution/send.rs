@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use allhands_calls::keep_alive::KeepAlives;
 use allhands_calls::promise::Promise;
+use allhands_calls::reads;
 use allhands_calls::submission::{BatchingKey, Submission};
 use allhands_common::segment::argument_tag;
 use allhands_os::env_snapshot::SnapshotId;
@@ -32,6 +33,8 @@ struct BatchKey {
     entry: &'static Entry,
     overrides: Option<CallOverrides>,
     environment_snapshot: Option<SnapshotId>,
+    /// Whether the call is made for another whose reads are recorded.
+    is_recorded: bool,
 }
 
 impl BatchingKey for BatchKey {
@@ -41,6 +44,7 @@ impl BatchingKey for BatchKey {
             ptr::eq(self.entry, other.entry)
                 && self.overrides == other.overrides
                 && self.environment_snapshot == other.environment_snapshot
+                && self.is_recorded == other.is_recorded
         })
     }
 
@@ -89,6 +93,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
             entry: call.entry,
             overrides: call.overrides().cloned(),
             environment_snapshot: SnapshotId::capture(),
+            is_recorded: reads::is_recording(),
         },
         function: Some(call.entry),
         codec: call.codec().byte(),

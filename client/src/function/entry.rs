@@ -250,6 +250,12 @@ impl Callable for Entry {
     fn format_arguments(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
         Self::arguments_text(self, codec, args, stand_ins)
     }
+
+    fn collect_texts(&self, codec: Codec, argument: &[u8], texts: &mut Vec<Vec<u8>>) {
+        if codec == Codec::Described {
+            crate::payload::collect_texts(argument, texts);
+        }
+    }
 }
 
 impl promise::Function for Entry {

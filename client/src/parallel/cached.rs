@@ -1,4 +1,4 @@
-//! Handles the cached calls of a `Parallel`: mixes the run's files, environment and initializer
+//! Handles the cached calls of a `Parallel`: mixes the run's outputs, environment and initializer
 //! into each cache key, and recomputes stale results.
 
 use std::sync::Arc;
@@ -25,8 +25,7 @@ pub(super) struct CachedCalls {
     env: Vec<(String, String)>,
     paths: NamedPaths,
     initializer_digest: Option<[u8; 32]>,
-    /// The digest of the settings above. It is computed on first use, because the files may be
-    /// large.
+    /// The digest of the settings above, which is computed on first use.
     settings_digest: Option<Option<InputsDigest>>,
     /// Whether any call was added to `stale_checks`. Runs without such calls skip the lock.
     has_stale_checks: bool,
@@ -72,7 +71,7 @@ impl CachedCalls {
     pub(super) fn digest_for_tasks(&mut self) -> Result<Option<[u8; 32]>> {
         let digest =
             if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
-        Ok(digest.map(InputsDigest::to_bytes))
+        Ok(digest.and_then(InputsDigest::to_bytes))
     }
 
     /// Prepares a cached call for sending: adds the run's settings to its key, and schedules a

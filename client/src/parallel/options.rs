@@ -13,7 +13,7 @@ use allhands_common::options::{BatchOptions, Surroundings};
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
-use allhands_session::data_plane::trees::{Check, Inventory, NamedPaths, expand_home};
+use allhands_session::data_plane::trees::{Check, NamedPaths, RunFiles, expand_home};
 use allhands_variables::ALLHANDS_N_JOBS;
 
 use super::initializer::Initializer;
@@ -68,7 +68,7 @@ pub(crate) struct Options {
     /// program has not chosen.
     pub(crate) resume_any_build: Option<bool>,
     /// The files of an interpreter's named run, which are not in `paths`.
-    pub(crate) run_files: Option<Arc<Inventory>>,
+    pub(crate) run_files: Option<Arc<RunFiles>>,
     pub(crate) retention_ms: u64,
     pub(crate) pre_dispatch: Option<usize>,
     pub(crate) max_nbytes: Option<usize>,
@@ -124,7 +124,9 @@ impl Options {
         if let Some(Ok(initializer)) = &self.initializer {
             surroundings.initializer = Some(initializer.describe(cluster, arrays)?);
         }
-        Ok(BatchOptions { supports_many_threads: self.raises_thread_limit, ..surroundings.into() })
+        let inputs = self.paths.inputs();
+        let supports_many_threads = self.raises_thread_limit;
+        Ok(BatchOptions { supports_many_threads, inputs, ..surroundings.into() })
     }
 
     /// A digest of the initializer's name and arguments, for cache keys. `None` if there is no

@@ -23,12 +23,15 @@ use allhands_variables::ALLHANDS_RESUME;
 use super::lookup::LOOKUP_CALLS_MAX;
 use super::resume::occurrence_key;
 use super::untyped::OtherDigest;
-use super::{Options, Parallel, file_lists};
+use super::{Options, Parallel};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
 use crate::function::call::{Call, find_cached_results, resume_setting};
 use crate::function::registry::CacheSettings;
 use crate::payload::Arguments;
+
+/// Under this function, `allhands run` of 0.1.5 has stored what are no results of the run.
+const RELEASED_FILE_LISTS: &str = "(list of files)";
 
 /// For each run, how many results of earlier starts this process has neither reused nor reported.
 /// Those of other builds have notices of their own.
@@ -64,7 +67,8 @@ pub(super) struct PreviousResults {
     /// The owner of the run's results, if they are on a cluster that may have other users.
     owner: Option<String>,
     retention_ms: u64,
-    shared_inputs_digest: String,
+    /// What another build may have had as the digest of the inputs that all calls have in common.
+    shared_inputs_digests: Vec<String>,
     resume_any_build: Option<bool>,
     /// Whether the cache may hold results of this run. `None` until the cache has been queried.
     may_have_results: Option<bool>,
@@ -77,15 +81,14 @@ pub(super) struct PreviousResults {
     /// sent.
     uncounted_keys: Option<(Vec<CacheKey>, Instant)>,
     has_reported: bool,
-    /// A sentence that names the files which differ from an earlier start's.
-    pub(super) changed_files: Option<String>,
 }
 
 /// A function for which another build of the program has cached results.
 #[derive(Debug)]
 struct OtherBuildFunction {
     listing: CachedFunction,
-    cache_settings: Arc<CacheSettings>,
+    /// The settings that it may have had, one for each of the shared digests.
+    cache_settings: Vec<Arc<CacheSettings>>,
     /// Whether this is the only function in its build with this name and rank. The rank numbers
     /// closures that share a name. Release 0.1.1 recorded no ranks, so its closures may be
     /// ambiguous.
@@ -130,14 +133,12 @@ fn build_id(listed: &CachedFunction) -> Option<&str> {
 }
 
 impl PreviousResults {
-    /// `shared` is the digest of the inputs that all calls have in common, such as files and
-    /// environment variables.
-    pub(super) fn new(run: &str, options: &Options, shared: &str) -> Self {
+    pub(super) fn new(run: &str, options: &Options, shared_inputs_digests: Vec<String>) -> Self {
         Self {
             run_name: run.to_owned(),
             owner: None,
             retention_ms: options.retention_ms,
-            shared_inputs_digest: shared.to_owned(),
+            shared_inputs_digests,
             resume_any_build: options.resume_any_build,
             may_have_results: None,
             other_builds: Vec::new(),
@@ -145,7 +146,6 @@ impl PreviousResults {
             miss_count: 0,
             uncounted_keys: None,
             has_reported: false,
-            changed_files: None,
         }
     }
 
@@ -173,7 +173,7 @@ impl PreviousResults {
         self.owner = functions.first().map(|it| it.owner.clone()).filter(|it| it != EMBEDDED_OWNER);
         let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
-        functions.retain(|it| it.function != file_lists::FUNCTION);
+        functions.retain(|it| it.function != RELEASED_FILE_LISTS);
         let own_build_id = program::own_build_id().map(|id| id.to_string());
         let is_other = |it: &&CachedFunction| {
             build_id(it).is_some() && build_id(it) != own_build_id.as_deref()
@@ -189,18 +189,22 @@ impl PreviousResults {
             };
             let is_unique = functions.iter().filter(is_alike).count() == 1;
             let version = version.split('#').next().unwrap_or_default().to_owned();
-            let cached = CacheSettings::for_named_run(
-                &self.run_name,
-                self.retention_ms,
-                function.clone(),
-                version,
-                &self.shared_inputs_digest,
-            );
+            let settings_for = |shared: &String| {
+                let (run, keep_ms) = (&self.run_name, self.retention_ms);
+                CacheSettings::for_named_run(
+                    run,
+                    keep_ms,
+                    function.clone(),
+                    version.clone(),
+                    shared,
+                )
+            };
+            let cache_settings = self.shared_inputs_digests.iter().map(settings_for);
+            let cache_settings = cache_settings.map(Arc::new).collect();
             // The time of last use may be zero if the program was killed before recording it.
             let is_expired =
                 listed.used_ms > 0 && now_ms.saturating_sub(listed.used_ms) > self.retention_ms;
             let listing = listed.clone();
-            let cache_settings = Arc::new(cached);
             self.other_builds.push(OtherBuildFunction {
                 listing,
                 cache_settings,
@@ -259,8 +263,9 @@ impl PreviousResults {
             self.other_builds.iter().enumerate().filter(|_| any_build == Some(true))
         {
             let candidates = calls.iter().enumerate();
-            let keys: Vec<_> =
-                candidates.filter_map(|(at, it)| Some((at, other.cache_key_for(it)?))).collect();
+            let keys: Vec<_> = candidates
+                .flat_map(|(at, it)| other.cache_keys_for(it).map(move |key| (at, key)))
+                .collect();
             let ages = self.result_ages(keys.iter().map(|(_, key)| *key).collect(), cluster)?;
             for ((at, key), age) in keys.into_iter().zip(ages) {
                 let Some(age) = age else { continue };
@@ -386,13 +391,10 @@ impl PreviousResults {
             && self.other_builds.iter().all(|it| it.reused_count == 0)
         {
             notice(format_args!(
-                "run `{}`: no call matches its earlier results ({}), so all calls run. {}",
+                "run `{}`: no call matches its earlier results ({}), so all calls run. Those have \
+                 expired, or the code, an argument, a global, the directory or `env` differs",
                 self.run_name,
                 std::mem::take(left),
-                self.changed_files.as_deref().unwrap_or(
-                    "Those have expired, or the code, an argument, a global, the directory, `env` \
-                     or a file differs"
-                )
             ));
         }
     }
@@ -434,13 +436,10 @@ impl PreviousResults {
             } else if origins.is_empty() && self.other_builds.iter().any(|other| !other.is_expired)
             {
                 notice(format_args!(
-                    "run `{}`: no call matches the {}. {}",
+                    "run `{}`: no call matches the {}. The function's path, the arguments, the \
+                     context, the directory and `env` must be the same",
                     self.run_name,
                     self.describe_other_builds(|other| !other.is_expired),
-                    self.changed_files.as_deref().unwrap_or(
-                        "The function's path, the arguments, the context, the directory, `env` and \
-                         `files` must be the same"
-                    )
                 ));
             }
         }
@@ -449,19 +448,20 @@ impl PreviousResults {
 }
 
 impl OtherBuildFunction {
-    /// The cache key that `keyed` would have had in the other build, or `None` if it calls a
+    /// The cache keys that `keyed` may have had in the other build. There is none if it calls a
     /// different function.
-    fn cache_key_for(&self, keyed: &KeyedCall<'_>) -> Option<CacheKey> {
-        let Caching { function, version, .. } = keyed.call.caching()?;
-        if cross_build_identity(function, version)
-            != cross_build_identity(&self.listing.function, &self.listing.version)
-        {
-            return None;
-        }
-        let mut call = Call::with_arguments(keyed.call.entry, keyed.arguments.clone()?);
-        let numbered = &mut |call| occurrence_key(call, keyed.occurrence);
-        call.derive_cache_key(Arc::clone(&self.cache_settings), numbered).ok()?;
-        call.arguments.cache_key()
+    fn cache_keys_for(&self, keyed: &KeyedCall<'_>) -> impl Iterator<Item = CacheKey> {
+        let listed = cross_build_identity(&self.listing.function, &self.listing.version);
+        let is_same = keyed.call.caching().is_some_and(|Caching { function, version, .. }| {
+            cross_build_identity(function, version) == listed
+        });
+
+        self.cache_settings.iter().filter(move |_| is_same).filter_map(|settings| {
+            let mut call = Call::with_arguments(keyed.call.entry, keyed.arguments.clone()?);
+            let numbered = &mut |call| occurrence_key(call, keyed.occurrence);
+            call.derive_cache_key(Arc::clone(settings), numbered).ok()?;
+            call.arguments.cache_key()
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! call = the cache's key of the arguments, with the run's name, its variables, directory,
-//!        files and context, and the build of the program
+//!        outputs and context, and the build of the program
 //! key  = blake3-derive-key("allhands 2026 call of a run",
 //!            call | how many equal calls came before, u32 LE)
 //! ```
@@ -17,15 +17,15 @@ use allhands_common::caching::CacheKey;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_os::variables;
-use allhands_session::data_plane::trees::{Inventory, RunLog};
+use allhands_session::data_plane::trees::RunFiles;
 use allhands_session::program;
 use allhands_variables::ALLHANDS_CLUSTER;
 
+use super::Options;
 use super::previous_results::{PreviousResults, strip_location};
-use super::{Options, changed_files};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
-use crate::function::call::Call;
+use crate::function::call::{Call, resume_setting};
 use crate::function::entry::Entry;
 use crate::function::registry::CacheSettings;
 
@@ -64,22 +64,45 @@ pub(super) fn occurrence_key(call: CacheKey, number: u32) -> CacheKey {
     CacheKey(hasher.update(&call.0).update(&number.to_le_bytes()).finalize().into())
 }
 
+/// A digest of what all calls of a run are given. Releases up to 0.1.5 included the named `files`.
+fn shared_inputs_digest(options: &Options, context: &[u8], files: Option<[u8; 16]>) -> String {
+    // The working directory determines what relative paths in the arguments mean.
+    let mut shared = blake3::Hasher::new();
+    let directory = std::env::current_dir().ok();
+    shared.update(format!("{:?}", (&options.env, directory)).as_bytes()).update(context);
+
+    if let Some(digest) = options.initializer_digest() {
+        shared.update(digest);
+    }
+    if let Some(digest) = &files {
+        shared.update(digest);
+    }
+    let outputs = options.paths.writable();
+    if !outputs.is_empty() {
+        shared.update(format!("{outputs:?}").as_bytes());
+    }
+
+    // Python's own keys have the variables that the program has set.
+    if program::SCRIPT.get().is_none() {
+        for variable in &SortedSet::from_iter(variables::assigned()) {
+            shared.update(format!("{variable:?}").as_bytes());
+        }
+    }
+    shared.finalize().to_string()
+}
+
 /// Assigns cache keys to the calls of one named run.
 #[derive(Debug)]
 pub(super) struct NamedRunKeys {
     name: String,
     retention_ms: u64,
-    /// A digest of the inputs that all calls have in common, such as files and environment
-    /// variables.
+    /// A digest of the inputs that all calls have in common, such as environment variables.
     shared_inputs_digest: String,
     /// The function, label and cache settings of the previous call. The next call usually reuses
     /// the settings.
     last_settings: Option<(&'static Entry, Option<String>, Arc<CacheSettings>)>,
     occurrences: Vec<Occurrence>,
-    /// Records what the run writes among its own inputs.
-    log: Option<RunLog>,
-    /// The files that the run reads, until they are recorded.
-    files: Option<Arc<Inventory>>,
+    pub(super) files: Arc<RunFiles>,
     pub(super) previous_results: PreviousResults,
 }
 
@@ -88,59 +111,36 @@ impl NamedRunKeys {
     /// in canonical form.
     pub(super) fn new(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
         let Some(name) = options.run_name().map(str::to_owned) else { return Ok(None) };
-        let mut shared = blake3::Hasher::new();
-        // Include the working directory, because it determines what relative paths in the arguments
-        // mean.
-        let directory = std::env::current_dir().ok();
-        shared.update(format!("{:?}", (&options.env, directory)).as_bytes()).update(context);
-        if let Some(digest) = options.initializer_digest() {
-            shared.update(digest);
-        }
-        let mut log = None;
-        let mut files = options.run_files.clone();
-        if options.paths.has_inputs() {
-            let is_remote = match &options.cluster {
-                Some(cluster) => cluster.blobs().data_plane().is_some(),
-                None => std::env::var_os(ALLHANDS_CLUSTER).is_some(),
-            };
-            let (inventory, its_log) = options.paths.begin_run(&name, None, is_remote)?;
-            shared.update(&inventory.digest);
-            files = Some(inventory.into());
-            log = its_log;
-        }
-        let outputs = options.paths.writable();
-        if !outputs.is_empty() {
-            options.paths.allow_stored_outputs();
-            shared.update(format!("{outputs:?}").as_bytes());
-        }
-        // Include the environment variables that the program has set. Python includes them in its
-        // own keys already.
-        if program::SCRIPT.get().is_none() {
-            let assigned = SortedSet::from_iter(variables::assigned());
-            for variable in &assigned {
-                shared.update(format!("{variable:?}").as_bytes());
+        let files = match &options.run_files {
+            Some(files) => Arc::clone(files),
+            None => {
+                let is_remote = match &options.cluster {
+                    Some(cluster) => cluster.blobs().data_plane().is_some(),
+                    None => std::env::var_os(ALLHANDS_CLUSTER).is_some(),
+                };
+                Arc::new(RunFiles::begin(&name, options.paths.clone(), None, is_remote)?)
             }
+        };
+        options.paths.allow_stored_outputs();
+
+        // Other builds may be of a release whose keys have the named files.
+        let shared_inputs_digest = shared_inputs_digest(options, context, None);
+        let mut digests_of_other_builds = vec![shared_inputs_digest.clone()];
+        let any_build = options.resume_any_build.or_else(|| resume_setting().ok()?);
+        if any_build == Some(true) && options.paths.has_inputs() {
+            let files = files.released_digest()?;
+            digests_of_other_builds.push(self::shared_inputs_digest(options, context, files));
         }
-        let shared_inputs_digest = shared.finalize().to_string();
-        let previous_results = PreviousResults::new(&name, options, &shared_inputs_digest);
+
         Ok(Some(Self {
+            previous_results: PreviousResults::new(&name, options, digests_of_other_builds),
             name,
             retention_ms: options.retention_ms,
             shared_inputs_digest,
             last_settings: None,
             occurrences: Vec::new(),
-            log,
             files,
-            previous_results,
         }))
-    }
-
-    /// Records the run's files before any result is computed from them.
-    pub(super) fn record_files(&mut self, cluster: &Cluster) {
-        if let Some(files) = self.files.take() {
-            self.previous_results.changed_files =
-                changed_files::record(&self.name, &files, self.retention_ms, cluster);
-        }
     }
 
     /// How many equal calls preceded the call that most recently got a key.
@@ -217,9 +217,7 @@ impl NamedRunKeys {
 
     /// Releases the keys of a failed run, so that this process can resume it.
     pub(super) fn release(&self) {
-        if let Some(log) = &self.log {
-            log.fail();
-        }
+        self.files.fail();
         let mut taken = lock_occurrences();
         for turn in &self.occurrences {
             taken.remove(turn);

@@ -179,7 +179,7 @@ impl Run {
         let mut call_options = options.call_options.clone();
         let unreadable =
             |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
-        let mut resume_keys = NamedRunKeys::new(options, &batch_context.canonical_context)
+        let resume_keys = NamedRunKeys::new(options, &batch_context.canonical_context)
             .map_err(unreadable)?
             .map(Box::new);
         // For a named run, only the program enforces the failure limit. The cluster must keep
@@ -195,9 +195,6 @@ impl Run {
             _ = inbox.caller_span.set(Arc::downgrade(span));
         }
         let backend = Backend::open(options, &inbox)?;
-        if let Some((keys, cluster)) = resume_keys.as_mut().zip(backend.cluster()) {
-            keys.record_files(cluster);
-        }
         let (groups, max_nbytes) = match backend.is_inside_task() {
             false => (CallGroups::DISABLED, options.max_nbytes),
             true => (CallGroups::new(options, holds_all_outcomes), None),
@@ -214,6 +211,9 @@ impl Run {
             .map_err(unreadable)?;
         batch_options.surroundings.inputs_digest =
             cached_calls.digest_for_tasks().map_err(unreadable)?;
+        if let Some(keys) = &resume_keys {
+            keys.files.add_to(&mut batch_options.inputs);
+        }
         batch_options.inherit(&program_surroundings(is_remote).into());
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { call_options, batch_options, name, batch_context });
@@ -560,6 +560,12 @@ impl Run {
 
         let (policy, options) =
             call.encode_options(call_options, self.defaults.batch_options.clone());
+        if options.inputs.are_uncheckable && self.resume_keys.is_some() && !policy.idempotent {
+            return Err(RunFailure::InvalidOption(
+                "a named run that is not idempotent could repeat its calls while a coordinator has \
+                 allhands 0.1.5: upgrade all coordinators first",
+            ));
+        }
         if let Some(growth) = &mut self.growth {
             growth.note_policy(&policy);
         }

@@ -14,7 +14,7 @@
 //! stored in this format, so tags may be added but never changed.
 //!
 //! * `write` and `read` are the serializer and the deserializer. `names` builds the table, and
-//!   `parse` takes bytes apart.
+//!   `parse` takes bytes apart. `texts` finds the strings in them.
 //! * `rows` copies vectors of numbers in bulk. `depth` provides a larger stack for deeply nested
 //!   values.
 //! * `fallback` decides how to read a type whose `Serialize` and `Deserialize` are not symmetric.
@@ -31,6 +31,7 @@ mod parse;
 mod positional;
 mod read;
 pub(super) mod rows;
+mod texts;
 mod transcode;
 mod write;
 
@@ -40,6 +41,7 @@ pub(crate) use fallback::{
     Echo, compact_form_is_lossy, decode, echo, register_echo, skip_fallbacks,
 };
 pub(super) use positional::decode as decode_bincode;
+pub(crate) use texts::collect_texts;
 pub(super) use write::encode;
 
 /// The tag that precedes a value. An encoded tag has one byte. Larger tags exist only in memory,

@@ -60,6 +60,8 @@ impl Callable for Text {
         None
     }
 
+    fn collect_texts(&self, _: Codec, _: &[u8], _: &mut Vec<Vec<u8>>) {}
+
     fn format_arguments(&'static self, _: Codec, args: &[&[u8]], _: u8) -> String {
         format!("({})", String::from_utf8_lossy(args[0]))
     }

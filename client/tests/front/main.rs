@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 mod cached_code;
+mod cached_reads;
 mod compiler;
 mod without_init;
 

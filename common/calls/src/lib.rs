@@ -5,7 +5,7 @@
 //! * [`submission`], [`promise`]: the arguments and the outcome of a single call.
 //! * [`arrays`]: the mappings behind array handles.
 //! * [`outputs`]: the files that tasks send back. [`lookups`]: the files that tasks have tried to
-//!   access.
+//!   access. [`reads`]: what a stored result depends on.
 //!
 //! This crate knows no type of the user's program: functions are names, arguments and results are
 //! byte strings.
@@ -27,5 +27,6 @@ pub mod outbox;
 pub mod outcomes;
 pub mod outputs;
 pub mod promise;
+pub mod reads;
 pub mod submission;
 pub mod writer;

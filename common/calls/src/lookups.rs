@@ -13,6 +13,12 @@ use allhands_os::observe;
 /// The maximum number of files and directories that one search visits.
 const VISITED_ENTRIES_MAX: usize = 100_000;
 
+/// The most words of one command argument that are treated as file names.
+const ARGUMENT_WORDS_MAX: usize = 100;
+
+/// The bytes that end a file name in the code of a shell.
+pub const SHELL_SEPARATORS: &[u8] = b" \t\n'\"=<>|;&";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lookup {
     pub kind: Kind,
@@ -145,6 +151,21 @@ pub fn glob_matches(directory: &Path, pattern: &str) -> impl Iterator<Item = Pat
 
 pub fn has_wildcard(pattern: &[u8]) -> bool {
     pattern.iter().any(|byte| b"*?[".contains(byte))
+}
+
+/// Splits a glob pattern before the first path component that has a wildcard.
+pub fn split_pattern(pattern: &[u8]) -> (&[u8], &[u8]) {
+    let names = pattern.split_inclusive(|byte| *byte == b'/');
+    pattern.split_at(names.take_while(|name| !has_wildcard(name)).map(<[u8]>::len).sum())
+}
+
+/// The parts of a command's argument that may be names of files.
+pub fn possible_file_names<'a>(
+    argument: &'a [u8],
+    separators: &'a [u8],
+) -> impl Iterator<Item = &'a [u8]> {
+    let words = argument.split(|byte| separators.contains(byte)).take(ARGUMENT_WORDS_MAX);
+    [argument].into_iter().chain(words).filter(|it| (1..256).contains(&it.len()) && it[0] != b'-')
 }
 
 fn name_matches(pattern: &str, name: &OsStr) -> bool {

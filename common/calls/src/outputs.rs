@@ -45,6 +45,7 @@ use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::outputs::{Outputs, rows_with_files};
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::reads::Reads;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -578,6 +579,7 @@ fn bad_result(error: impl std::error::Error) -> Cause {
 }
 
 fn without_outputs(names: &[u8]) -> &[u8] {
-    ResultRefs::decode_with_outputs(names)
-        .map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
+    let Ok((_, trailer)) = ResultRefs::decode_with_outputs(names) else { return names };
+    let (_, outputs) = Reads::split_off(trailer);
+    &names[..names.len() - outputs.len()]
 }

@@ -455,6 +455,8 @@ impl fmt::Debug for Promise {
 pub fn parse_single_outcome(segment: &Bytes) -> Option<Outcome> {
     let segment =
         Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
+    crate::reads::include_outcomes(&segment);
+
     let (tag, string) = segment.tag_and_value(0)?;
     let bytes = segment.bytes().slice_ref(string);
     let codec = segment.codec();

@@ -33,8 +33,9 @@ pub(crate) struct Replacement {
     pub(crate) address: usize,
     /// Receives the address of the replaced function, before any call is redirected.
     pub(crate) original: &'static AtomicUsize,
-    /// Whether to redirect only the calls of the object that contains allhands itself.
+    /// Whether to redirect the calls of the object that contains allhands itself.
     pub(crate) is_for_own_object: bool,
+    pub(crate) is_for_other_objects: bool,
 }
 
 /// Which objects are redirected already.
@@ -45,6 +46,14 @@ pub(crate) struct RedirectState {
     patched_base_addresses: Vec<usize>,
     /// How many slots of global offset tables have been overwritten.
     pub(crate) patched_slot_count: usize,
+}
+
+impl RedirectState {
+    /// Has the next redirection visit every object, since there are new replacements.
+    pub(crate) fn revisit_all(&mut self) {
+        self.load_and_unload_counts = None;
+        self.patched_base_addresses.clear();
+    }
 }
 
 #[repr(C)]
@@ -194,12 +203,16 @@ impl LoadedObject<'_> {
         let value = unsafe { AtomicUsize::from_ptr(with_exposed_provenance_mut(slot)) };
         // With lazy binding, a slot points to the object's own stub until the first call.
         let is_bound = |address| address == original || self.contains(address);
+        let is_wanted = match self.contains(replacement.address) {
+            true => replacement.is_for_own_object,
+            false => replacement.is_for_other_objects,
+        };
         // In an executable that is not relocatable, the "original" may be a jump through this very
         // slot.
         if original == 0
             || self.contains(original)
             || !is_bound(value.load(Ordering::Relaxed))
-            || replacement.is_for_own_object && !self.contains(replacement.address)
+            || !is_wanted
         {
             return false;
         }

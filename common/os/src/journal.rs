@@ -12,11 +12,11 @@ use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
 /// may be queued twice.
 const SEEN_RECORDS_MAX: usize = 10_000;
 
-/// The capacity of the queue in bytes. Only the part that was used takes memory.
-const RING_BYTES: usize = 2 << 20;
+const RING_BYTES_DEFAULT: usize = 2 << 20;
 
+/// `RING_BYTES` is the capacity of the queue. Only the part that was used takes memory.
 #[derive(Debug)]
-pub struct Journal {
+pub struct Journal<const RING_BYTES: usize = RING_BYTES_DEFAULT> {
     /// Identifies the current period, a span of time that the journal's owner defines. Duplicates
     /// are dropped only within one period.
     dedup_period: AtomicU64,
@@ -33,7 +33,7 @@ pub struct Journal {
     ring: [AtomicU8; RING_BYTES],
 }
 
-impl Journal {
+impl<const RING_BYTES: usize> Journal<RING_BYTES> {
     /// Creates a journal that lives as long as the process.
     ///
     /// # Errors
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn each_record_is_taken_once_in_each_period_unless_too_many_wait() {
-        let journal = Journal::new().unwrap();
+        let journal = <Journal>::new().unwrap();
         let long = [b'x'; 999];
         let add = |count: usize| {
             for n in 0..count {

@@ -21,16 +21,17 @@
 //!   files at other paths, and [`printer`] prints the output of tasks. [`c_output`] flushes the
 //!   output of C code.
 //! * [`observe`] reports which files a process accesses, using `interpose`. A [`journal`] can
-//!   record them.
+//!   record them. [`arguments`] tells whether it has read its command line.
 //! * [`shell`] quotes words for a shell.
 //! * [`sync`] has the locks that all our crates use.
 //!
-//! Only `abort_message`, `account`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `glibc`,
+//! Only `abort_message`, `account`, `arguments`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `glibc`,
 //! `interpose`, `journal`, `loaded`, `observe`, `shield`, `stack`, `variables`, `view`,
 //! `writeback` and `writers` use `unsafe`.
 
 pub mod abort_message;
 pub mod account;
+pub mod arguments;
 pub mod blocked;
 pub mod buffer;
 pub mod c_output;

@@ -16,11 +16,11 @@ use std::io::{self, Write};
 use std::os::fd::BorrowedFd;
 use std::ptr::with_exposed_provenance;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use libc::{
     AT_FDCWD, F_OFD_SETLK, F_OFD_SETLKW, F_SETLK, F_SETLKW, LOCK_EX, LOCK_NB, LOCK_SH, O_ACCMODE,
-    O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY,
+    O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY,
 };
 use rustix::fs::{CWD, fstat, readlinkat_raw};
 
@@ -38,8 +38,17 @@ pub enum Call<'a> {
     Reads(&'a [u8]),
     /// The call has found this file, and has not changed it.
     Found(&'a [u8]),
+    /// The call opens this file so that it can be read. This comes with `Reads` or `Found`.
+    Opens(&'a [u8]),
     Writes(&'a [u8]),
-    /// This follows `Writes` if the file is opened for appending.
+    /// The call removes this file, or renames it. This follows `ChecksExistence`.
+    Removes(&'a [u8]),
+    /// The call has made this directory, or has found it made.
+    MakesDirectory {
+        path: &'a [u8],
+        is_new: bool,
+    },
+    /// This precedes `Writes` if the file is opened for appending.
     Appends(&'a [u8]),
     /// The call could not write this path, for lack of its directory or of the permission.
     FailedToWrite(&'a [u8]),
@@ -61,6 +70,10 @@ pub enum Call<'a> {
     LoadsLibrary(&'a [u8]),
     /// The executable has read an environment variable that is not set.
     ReadsUnsetVariable(&'a [u8]),
+    ReadsSetVariable {
+        name: &'a [u8],
+        value: &'a [u8],
+    },
     /// A write has failed for lack of space, or a command has failed for any reason.
     MayLackSpace {
         /// The device that has no space, if that is known.
@@ -86,7 +99,8 @@ enum Shape {
     },
     /// The function needs a file at its path.
     Check,
-    CheckAt,
+    Remove,
+    RemoveAt,
     /// The arguments are a path and flags, as in `open`.
     Open,
     OpenAt,
@@ -187,17 +201,24 @@ const REPORTED_ARGUMENTS_MAX: usize = 100;
 /// hex-encoded path must fit into a log line.
 pub const PATH_BYTES_MAX: usize = 1536;
 
-static OBSERVER_STATE: OnceLock<ObserverState> = OnceLock::new();
+/// The observer that an executor on a cluster has for its workspace.
+static OF_WORKSPACE: OnceLock<WorkspaceObserver> = OnceLock::new();
 
-struct ObserverState {
+/// The observer that records what calls read. It is told of calls only while `ARE_READS_WANTED`.
+static OF_READS: OnceLock<Observer> = OnceLock::new();
+static ARE_READS_WANTED: AtomicBool = AtomicBool::new(false);
+
+/// The functions that the observers need, and the objects in which they are replaced already.
+static PATCHES: OnceLock<Mutex<(Vec<Replacement>, RedirectState)>> = OnceLock::new();
+
+struct WorkspaceObserver {
     observer: Observer,
     with_files: bool,
-    replacements: Vec<Replacement>,
-    redirect_state: Mutex<RedirectState>,
 }
 
 thread_local! {
     static IS_OBSERVATION_PAUSED: Cell<bool> = const { Cell::new(false) };
+    static SKIPS_NEXT_LISTING: Cell<bool> = const { Cell::new(false) };
 }
 
 macro_rules! replacements {
@@ -216,7 +237,8 @@ macro_rules! replacements {
                 // Other libraries keep the original `dlopen`, whose search path depends on the
                 // calling object. They also keep `getenv`, because they read many environment
                 // variables of their own.
-                is_for_own_object: matches!($shape, Shape::Load | Shape::Variable),
+                is_for_other_objects: !matches!($shape, Shape::Load | Shape::Variable),
+                is_for_own_object: true,
             };
             ($shape, entry)
         }),+),+]
@@ -227,7 +249,49 @@ macro_rules! replacements {
 /// environment variables and failures are reported. Returns `false` if interception is impossible,
 /// as in a static executable.
 pub fn start(observer: Observer, with_files: bool) -> bool {
-    let mut replacements = replacements![
+    OF_WORKSPACE.get_or_init(|| WorkspaceObserver { observer, with_files });
+
+    let is_needed = |shape: Shape| {
+        with_files || matches!(shape, Shape::Load | Shape::Variable) || shape.failure().is_some()
+    };
+    let needed = all_replacements().into_iter().filter(|(shape, _)| is_needed(*shape));
+    install(needed.map(|(_, replacement)| replacement))
+}
+
+/// Like [`start`], for a second observer, which is told of calls while they are [wanted](want_reads).
+/// In an interpreter, the code that is linked with allhands is all our own, and is not observed.
+pub fn start_for_reads(observer: Observer, is_interpreter: bool) -> bool {
+    OF_READS.get_or_init(|| observer);
+
+    let needed = all_replacements().into_iter();
+    let needed = needed.filter(|(shape, _)| !matches!(shape, Shape::Fallible(_) | Shape::Lock(_)));
+    install(needed.map(|(_, it)| Replacement { is_for_own_object: !is_interpreter, ..it }))
+}
+
+pub fn want_reads(are_wanted: bool) {
+    ARE_READS_WANTED.store(are_wanted, Ordering::Relaxed);
+}
+
+/// Adds `more` to the functions that are replaced. Returns whether any call is intercepted.
+fn install(more: impl Iterator<Item = Replacement>) -> bool {
+    let patches = PATCHES.get_or_init(Mutex::default);
+    {
+        let (replacements, state) = &mut *patches.lock();
+        for new in more {
+            match replacements.iter_mut().find(|known| known.name == new.name) {
+                Some(known) => known.is_for_own_object |= new.is_for_own_object,
+                None => replacements.push(new),
+            }
+        }
+        state.revisit_all();
+    }
+
+    observe_new_libraries();
+    patches.lock().1.patched_slot_count > 0
+}
+
+fn all_replacements() -> Vec<(Shape, Replacement)> {
+    replacements![
         c"dlopen" => Shape::Load,
         c"getenv" => Shape::Variable,
         c"access" c"eaccess" c"euidaccess" c"readlink" c"stat" c"stat64" c"lstat" c"lstat64"
@@ -235,8 +299,9 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
         c"__xstat" c"__xstat64" c"__lxstat" c"__lxstat64" => Shape::Query { path: 1 },
         c"faccessat" c"fstatat" c"fstatat64" c"readlinkat" c"statx" => Shape::QueryAt { path: 1 },
         c"__fxstatat" c"__fxstatat64" => Shape::QueryAt { path: 2 },
-        c"chdir" c"remove" c"unlink" c"realpath" c"__realpath_chk" => Shape::Check,
-        c"unlinkat" => Shape::CheckAt,
+        c"chdir" c"realpath" c"__realpath_chk" => Shape::Check,
+        c"remove" c"unlink" => Shape::Remove,
+        c"unlinkat" => Shape::RemoveAt,
         c"open" c"open64" c"__open_2" c"__open64_2" => Shape::Open,
         c"openat" c"openat64" c"__openat_2" c"__openat64_2" => Shape::OpenAt,
         c"fopen" c"fopen64" c"freopen" c"freopen64" => Shape::Fopen,
@@ -267,40 +332,44 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
         c"fwrite" => Shape::Fallible(Failure::Count),
         c"pclose" => Shape::Fallible(Failure::Status),
         c"waitpid" c"wait4" => Shape::Fallible(Failure::Wait),
-    ];
-    replacements.retain(|(shape, replacement)| {
-        with_files || replacement.is_for_own_object || shape.failure().is_some()
-    });
-    let observation = OBSERVER_STATE.get_or_init(|| ObserverState {
-        observer,
-        with_files,
-        replacements: replacements.into_iter().map(|(_, replacement)| replacement).collect(),
-        redirect_state: Mutex::default(),
-    });
-    observe_new_libraries();
-    observation.redirect_state.lock().patched_slot_count > 0
+    ]
 }
 
 /// Extends the observation to libraries that were loaded since the last call. This is cheap if
 /// there are none.
 pub fn observe_new_libraries() {
-    let Some(observation) = OBSERVER_STATE.get().filter(|_| !cfg!(target_feature = "crt-static"))
-    else {
+    let Some(patches) = PATCHES.get().filter(|_| !cfg!(target_feature = "crt-static")) else {
         return;
     };
     // Blocking could deadlock in a child that was forked while another thread held the lock.
-    if let Some(mut redirected) = observation.redirect_state.try_lock() {
+    if let Some(mut patches) = patches.try_lock() {
+        let (replacements, state) = &mut *patches;
         // SAFETY: each replacement passes its arguments on to the original, and returns its result.
-        unsafe { interpose::redirect(&observation.replacements, &mut redirected) };
+        unsafe { interpose::redirect(replacements, state) };
     }
 }
 
 /// Runs `work` with observation paused on this thread.
 pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
-    let before = IS_OBSERVATION_PAUSED.replace(true);
+    let before = set_paused(true);
     let result = work();
-    IS_OBSERVATION_PAUSED.set(before);
+    set_paused(before);
     result
+}
+
+/// Pauses or resumes the observation of this thread. Returns whether it was paused.
+pub fn set_paused(is_paused: bool) -> bool {
+    IS_OBSERVATION_PAUSED.replace(is_paused)
+}
+
+pub fn is_paused() -> bool {
+    IS_OBSERVATION_PAUSED.get()
+}
+
+/// Makes this thread's next directory listing go unreported, or takes that back. An interpreter
+/// skips those that search for modules.
+pub fn skip_next_listing(skips: bool) {
+    SKIPS_NEXT_LISTING.set(skips);
 }
 
 /// Calls the original function, and reports the call.
@@ -332,17 +401,21 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
     result
 }
 
-/// The observer, if it is to learn the arguments of such a call on this thread.
-fn observer_of(shape: Shape, arguments: Arguments) -> Option<Observer> {
-    let state = OBSERVER_STATE.get()?;
-    let is_wanted = match shape {
+/// The observers that are to learn the arguments of such a call on this thread, if there are any.
+fn observer_of(shape: Shape, arguments: Arguments) -> Option<impl Fn(Call<'_>)> {
+    let is_about_files = match shape {
         // Signal handlers call `write`, and must not touch a thread-local, which may allocate.
-        Shape::Fallible(_) => false,
-        Shape::Lock(commands) => commands.contains(&(arguments[1] as c_int)),
-        Shape::Load | Shape::Variable => true,
-        _ => state.with_files,
+        Shape::Fallible(_) => return None,
+        Shape::Lock(commands) if !commands.contains(&(arguments[1] as c_int)) => return None,
+        Shape::Lock(_) | Shape::Load | Shape::Variable => false,
+        _ => true,
     };
-    (is_wanted && !IS_OBSERVATION_PAUSED.get()).then_some(state.observer)
+    let of_workspace = OF_WORKSPACE.get().filter(|it| it.with_files || !is_about_files);
+    let of_reads = OF_READS.get().filter(|_| ARE_READS_WANTED.load(Ordering::Relaxed));
+
+    let observers = [of_workspace.map(|it| it.observer), of_reads.copied()];
+    let is_wanted = observers.iter().any(Option::is_some) && !IS_OBSERVATION_PAUSED.get();
+    is_wanted.then_some(move |call: Call<'_>| observers.iter().flatten().for_each(|it| it(call)))
 }
 
 /// # Safety
@@ -368,7 +441,7 @@ unsafe fn after_call(shape: Shape, arguments: Arguments, result: usize) {
     let errno = unsafe { libc::__errno_location() };
     // SAFETY: the pointer is valid while this thread lives.
     let error = unsafe { *errno };
-    if let Some((failure, observation)) = shape.failure().zip(OBSERVER_STATE.get()) {
+    if let Some((failure, observation)) = shape.failure().zip(OF_WORKSPACE.get()) {
         // SAFETY: the caller guarantees that `shape` describes the function.
         unsafe { report_failure(failure, arguments, result, observation.observer) };
     }
@@ -386,13 +459,27 @@ unsafe fn after_call(shape: Shape, arguments: Arguments, result: usize) {
         // Databases ask for both kinds of access, and then make do with reading.
         let may_only_read = shape
             .open_flags(arguments)
-            .is_some_and(|flags| flags & (O_ACCMODE | O_APPEND | O_EXCL | O_TRUNC) == libc::O_RDWR);
+            .is_some_and(|flags| flags & (O_ACCMODE | O_APPEND | O_EXCL | O_TRUNC) == O_RDWR);
         let is_refused =
             error == libc::ENOENT || matches!(error, libc::EACCES | libc::EROFS) && !may_only_read;
+        let is_directory_made = matches!(shape, Shape::MakeDirectory | Shape::MakeDirectoryAt)
+            && (!has_failed || error == libc::EEXIST);
         match (shape.is_query(arguments), has_failed) {
-            (true, false) => report(&|call| {
-                if let Call::ChecksExistence(path) | Call::Reads(path) = call {
-                    observer(Call::Found(path));
+            (true, false) => report(&|call| match call {
+                Call::ChecksExistence(path) | Call::Reads(path) => observer(Call::Found(path)),
+                Call::Opens(_) => observer(call),
+                _ => {}
+            }),
+            (false, _) if is_directory_made => report(&|call| {
+                if let Call::Writes(path) = call {
+                    observer(Call::MakesDirectory { path, is_new: !has_failed });
+                }
+            }),
+            (false, false) if matches!(shape, Shape::Variable) => report(&|call| {
+                if let Call::ReadsUnsetVariable(name) = call {
+                    // SAFETY: `getenv` has returned a string.
+                    let value = unsafe { c_string(result) }.unwrap_or_default();
+                    observer(Call::ReadsSetVariable { name, value });
                 }
             }),
             (true, true) if error != libc::EFAULT => report(&observer),
@@ -461,37 +548,53 @@ unsafe fn report_call(
             // Unless the file is replaced, the result depends on what was there before.
             observer(Call::Reads(path));
         }
+        if flags & O_ACCMODE != O_WRONLY && flags & (O_TRUNC | libc::O_PATH) == 0 {
+            observer(Call::Opens(path));
+        }
         // With `O_TMPFILE` the path is a directory, and no named file is written.
         if flags & O_ACCMODE != O_RDONLY && flags & libc::O_TMPFILE == 0 {
-            observer(Call::Writes(path));
             if flags & O_APPEND != 0 {
                 observer(Call::Appends(path));
             }
+            observer(Call::Writes(path));
         }
+    };
+    let remove = |path: &[u8]| {
+        observer(Call::ChecksExistence(path));
+        observer(Call::Removes(path));
     };
     match shape {
         Shape::Query { path } => observer(Call::ChecksExistence(string(path)?)),
         Shape::QueryAt { path } => path_at(path, &|path| observer(Call::ChecksExistence(path)))?,
         Shape::Check => observer(Call::ChecksExistence(string(0)?)),
-        Shape::CheckAt => path_at(1, &|path| observer(Call::ChecksExistence(path)))?,
+        Shape::Remove => remove(string(0)?),
+        Shape::RemoveAt => path_at(1, &remove)?,
         Shape::Open => open(string(0)?, arguments[1] as c_int),
         Shape::OpenAt => path_at(1, &|path| open(path, arguments[2] as c_int))?,
         Shape::Fopen => match string(1)? {
             mode if mode.contains(&b'x') => open(string(0)?, O_WRONLY | O_EXCL),
             [b'w', ..] => open(string(0)?, O_WRONLY | O_TRUNC),
+            mode @ [b'a', ..] if mode.contains(&b'+') => open(string(0)?, O_RDWR | O_APPEND),
             [b'a', ..] => open(string(0)?, O_WRONLY | O_APPEND),
-            mode if mode.contains(&b'+') => open(string(0)?, O_WRONLY),
+            mode if mode.contains(&b'+') => open(string(0)?, O_RDWR),
             _ => open(string(0)?, O_RDONLY),
         },
         Shape::Create | Shape::MakeDirectory => observer(Call::Writes(string(0)?)),
         Shape::MakeDirectoryAt => path_at(1, &|path| observer(Call::Writes(path)))?,
-        Shape::Link | Shape::Rename => {
-            for call in [Call::ChecksExistence(string(0)?), Call::Writes(string(1)?)] {
-                observer(call);
-            }
+        Shape::Link => {
+            observer(Call::ChecksExistence(string(0)?));
+            observer(Call::Writes(string(1)?));
         }
-        Shape::LinkAt | Shape::RenameAt { .. } => {
+        Shape::Rename => {
+            remove(string(0)?);
+            observer(Call::Writes(string(1)?));
+        }
+        Shape::LinkAt => {
             path_at(1, &|path| observer(Call::ChecksExistence(path)));
+            path_at(3, &|path| observer(Call::Writes(path)));
+        }
+        Shape::RenameAt { .. } => {
+            path_at(1, &remove);
             path_at(3, &|path| observer(Call::Writes(path)));
         }
         Shape::Lock(_) => {
@@ -500,6 +603,7 @@ unsafe fn report_call(
             let has_contents = fstat(unsafe { BorrowedFd::borrow_raw(file) }).ok()?.st_size > 0;
             resolve_path_at(file, b".", &|path| observer(Call::Locks { path, has_contents }))?;
         }
+        Shape::List | Shape::ListAt if SKIPS_NEXT_LISTING.take() => {}
         Shape::List => observer(Call::Lists(string(0)?)),
         Shape::ListAt => {
             resolve_path_at(arguments[0] as c_int, b".", &|path| observer(Call::Lists(path)))?

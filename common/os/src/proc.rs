@@ -6,8 +6,10 @@ use std::fs::{self, File};
 use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -137,6 +139,24 @@ pub(crate) fn environment_range() -> Option<Range<usize>> {
     let stat = read_text("self/stat")?;
     let mut fields = stat_fields_from(&stat, 50)?;
     Some(fields.next()?.parse().ok()?..fields.next()?.parse().ok()?)
+}
+
+/// The address at which the main thread's stack begins, and the range of the command line's strings.
+pub(crate) fn stack_start_and_argument_range() -> Option<(usize, Range<usize>)> {
+    let stat = read_text("self/stat")?;
+    let field = |number| stat_fields_from(&stat, number)?.next()?.parse().ok();
+    Some((field(28)?, field(48)?..field(49)?))
+}
+
+/// Whether this process has used the page at `address`, which is then present or swapped out.
+pub(crate) fn is_page_touched(address: usize) -> Option<bool> {
+    static PAGE_MAP: OnceLock<Option<File>> = OnceLock::new();
+    let page_map = PAGE_MAP.get_or_init(|| File::open("/proc/self/pagemap").ok()).as_ref()?;
+
+    let mut entry = [0; 8];
+    let offset = address / page_size() * entry.len();
+    page_map.read_exact_at(&mut entry, offset as u64).ok()?;
+    Some(u64::from_le_bytes(entry) >> 62 != 0)
 }
 
 /// The devices and inodes of the files that this process has open for writing.

@@ -34,6 +34,25 @@ pub fn is_machine_specific(name: &[u8]) -> bool {
         || name.ends_with(b"_VISIBLE_DEVICES")
 }
 
+/// Whether this variable describes a machine, a terminal or a login. Libraries routinely read those.
+pub fn is_of_login(name: &[u8]) -> bool {
+    const PATTERNS: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
+        FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL \
+        MAMBA_* MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* \
+        PY_COLORS RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
+        VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
+    static SPLIT: LazyLock<Vec<(&str, Option<&str>)>> = LazyLock::new(|| {
+        let split = |it: &'static str| it.split_once('*').map_or((it, None), |(a, b)| (a, Some(b)));
+        PATTERNS.split(' ').map(split).collect()
+    });
+
+    let matches = |(start, end): &(&str, Option<&str>)| match end {
+        Some(end) => name.starts_with(start.as_bytes()) && name.ends_with(end.as_bytes()),
+        None => name == start.as_bytes(),
+    };
+    is_machine_specific(name) || SPLIT.iter().any(matches)
+}
+
 /// Pointers to the `NAME=VALUE` strings in libc's `environ`.
 #[expect(unsafe_code, reason = "std can only copy the variables")]
 fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
@@ -59,7 +78,7 @@ fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
 ///
 /// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal
 /// variables.
-pub(crate) fn environ_addresses() -> Option<impl Iterator<Item = usize>> {
+pub fn environ_addresses() -> Option<impl Iterator<Item = usize>> {
     Some(environ_entries().filter(|_| cfg!(target_env = "gnu"))?.map(<*const libc::c_char>::addr))
 }
 

@@ -50,6 +50,6 @@ pub const FAILED_NO_RETRY: u16 = 5;
 /// Like [`FAILED_NO_RETRY`], for an [`ERROR`].
 pub const ERROR_NO_RETRY: u16 = 6;
 
-/// A recurring task needs another round. Only workers send this tag, and the leader does not
-/// forward it to the client.
+/// A recurring task needs another round, or a cached task has [checked](crate::reads) its stored
+/// result. Only workers send this tag, and the leader does not forward it to the client.
 pub const RUN_AGAIN: u16 = 7;

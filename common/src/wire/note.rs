@@ -34,6 +34,9 @@ pub const HISTORY_COPY: &str = "copy";
 /// value.
 pub const WARNING_TOPIC_FIELD: &str = "allhands.about";
 
+/// Begins the topic of a line that only informs. A program prints it, and raises no warning.
+pub const NOTICE_TOPIC_PREFIX: &str = "notice: ";
+
 /// The field that marks a list of the files and environment variables that a task has tried to
 /// find. Only the program can tell whether they are worth a warning. The value is the executor's
 /// random id, a space, and the number of such lists that the executor has sent before.

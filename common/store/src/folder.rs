@@ -4,17 +4,17 @@
 //! The program's [`Tracker`] adds a version to the folder's [`History`] whenever a call finds
 //! changes. A worker fetches the history, which has only names and sizes, and then the [`pack`]s of
 //! the files that its tasks read. Each version is also a [tree](crate::tree), which a worker can
-//! copy as a whole. [`runs`] tells the outputs of a named run from changes to its inputs,
-//! and [`inventory`] names those changes.
+//! copy as a whole. [`runs`] and [`writes`] tell the outputs of a named run from changes to its
+//! inputs.
 
 mod history;
-pub mod inventory;
 pub mod pack;
 pub mod runs;
 #[cfg(test)]
 mod tests;
 mod tracker;
 mod watch;
+pub mod writes;
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

@@ -32,6 +32,8 @@ pub const SOCKET: u32 = 5;
 pub(crate) const SPOOLED_BATCH: u32 = 6;
 /// In a spool: the payload is one result.
 pub(crate) const SPOOLED_RESULT: u32 = 7;
+/// In a spool: the payload is one result, with what its task has read.
+pub(crate) const SPOOLED_RESULT_WITH_READS: u32 = 8;
 
 const HEADER_BYTES: usize = 32;
 
@@ -95,8 +97,8 @@ pub fn write(
 }
 
 /// Encodes a frame that belongs to no job.
-pub(crate) fn encode_pieces(kind: u32, at_ms: u64, [a, b, c]: [&[u8]; 3]) -> Vec<u8> {
-    with_header(kind, JobId(0), at_ms, [&[0; HEADER_BYTES], a, b, c].concat())
+pub(crate) fn encode_pieces(kind: u32, at_ms: u64, [a, b, c, d, e]: [&[u8]; 5]) -> Vec<u8> {
+    with_header(kind, JobId(0), at_ms, [&[0; HEADER_BYTES], a, b, c, d, e].concat())
 }
 
 /// Fills in the header, for which `bytes` has room at its start.

@@ -6,6 +6,7 @@
 //! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and
 //!   [`tree`] the files that they need. [`folder`] has the versions of the files that a user names,
 //!   whose permissions and times are their [`attributes`].
+//! * [`digests`] hashes a user's files, and remembers the digests of large ones.
 //! * [`scratch`] makes temporary directories.
 //! * [`frames`] is the record format of the job history's files, and of the [`spool`] files that
 //!   protect recent results from a crash.
@@ -15,6 +16,7 @@
 pub mod attributes;
 pub mod blobs;
 mod buffer;
+pub mod digests;
 pub mod folder;
 pub mod frames;
 pub mod in_place;

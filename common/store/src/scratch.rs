@@ -191,7 +191,7 @@ pub fn find_in_siblings(own: &Path, name: &str) -> Vec<PathBuf> {
 }
 
 /// Whether `name` is that of a scratch directory made since this machine's last boot.
-pub(crate) fn is_scratch_name(name: &str) -> bool {
+pub fn is_scratch_name(name: &str) -> bool {
     name.starts_with(NAME_PREFIX) && name.ends_with(&*BOOT_ID)
 }
 

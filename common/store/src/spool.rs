@@ -8,7 +8,8 @@
 //! ```text
 //! spools/BATCH/        locked by the program, and removed when the batch's results are written
 //!     batch            one frame: whose results these are
-//!     PID-N            frames of one executor: key [32] | codec u8 | value
+//!     PID-N            frames of one executor: key [32] | codec u8 | value,
+//!                      or with reads: key [32] | codec u8 | length u32 LE | names and reads | value
 //! ```
 
 use std::fs::{self, File};
@@ -57,8 +58,26 @@ pub struct SpooledResult<'a> {
     pub key: CacheKey,
     pub codec: u8,
     pub value: &'a [u8],
+    /// The outcome's second string, which has what the task has read.
+    pub result_refs: &'a [u8],
     /// When its task ended, by the wall clock.
     pub ended_at_ms: u64,
+}
+
+impl<'a> SpooledResult<'a> {
+    fn decode(frame: &Frame<'a>) -> Option<Self> {
+        let (key, [codec, rest @ ..]) = frame.payload.split_first_chunk()? else { return None };
+        let (result_refs, value) = match frame.kind {
+            frames::SPOOLED_RESULT => (&[][..], rest),
+            frames::SPOOLED_RESULT_WITH_READS => {
+                let (length, rest) = rest.split_first_chunk()?;
+                rest.split_at_checked(u32::from_le_bytes(*length) as usize)?
+            }
+            _ => return None,
+        };
+        let key = CacheKey(*key);
+        Some(Self { key, codec: *codec, value, result_refs, ended_at_ms: frame.unix_ms })
+    }
 }
 
 impl Spool {
@@ -124,18 +143,8 @@ impl Spool {
     /// Calls `visit` with each intact result.
     pub fn for_each_result(&self, visit: &mut dyn FnMut(SpooledResult<'_>)) {
         for bytes in self.result_files().filter_map(|path| fs::read(path).ok()) {
-            for frame in
-                Frame::read_all(&bytes).filter(|frame| frame.kind == frames::SPOOLED_RESULT)
-            {
-                if let Some((key, [codec, value @ ..])) = frame.payload.split_first_chunk() {
-                    visit(SpooledResult {
-                        key: CacheKey(*key),
-                        codec: *codec,
-                        value,
-                        ended_at_ms: frame.unix_ms,
-                    });
-                }
-            }
+            let results = Frame::read_all(&bytes).filter_map(|frame| SpooledResult::decode(&frame));
+            results.for_each(&mut *visit);
         }
     }
 }
@@ -169,7 +178,13 @@ impl Writer {
     /// # Errors
     /// The disk is full, or the spool was removed.
     #[expect(clippy::disallowed_methods, reason = "a result's age outlives its program")]
-    pub fn append(&mut self, key: &CacheKey, codec: u8, value: &[u8]) -> io::Result<()> {
+    pub fn append(
+        &mut self,
+        key: &CacheKey,
+        codec: u8,
+        value: &[u8],
+        result_refs: &[u8],
+    ) -> io::Result<()> {
         let path = |number: u64| self.directory.join(format!("{}-{number}", std::process::id()));
         let file = match &mut self.file {
             Some(file)
@@ -187,8 +202,13 @@ impl Writer {
             }
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let payload = [&key.0[..], &[codec], value];
-        let frame = frames::encode_pieces(frames::SPOOLED_RESULT, now.as_millis() as u64, payload);
+        let length = (result_refs.len() as u32).to_le_bytes();
+        let (kind, length) = match result_refs {
+            [] => (frames::SPOOLED_RESULT, &[][..]),
+            _ => (frames::SPOOLED_RESULT_WITH_READS, &length[..]),
+        };
+        let payload = [&key.0[..], &[codec], length, result_refs, value];
+        let frame = frames::encode_pieces(kind, now.as_millis() as u64, payload);
         self.file_bytes += frame.len();
         file.write_all(&frame)
     }
@@ -220,7 +240,7 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let (spool, mut writer) = create(cache.path());
         for n in 0..7 {
-            writer.append(&CacheKey([n; 32]), 1, &vec![n; 2 << 20]).unwrap();
+            writer.append(&CacheKey([n; 32]), 1, &vec![n; 2 << 20], &[]).unwrap();
         }
         assert_eq!(keys(&spool), [4, 5, 6]);
     }
@@ -229,9 +249,9 @@ mod tests {
     fn result_recovery_file_accepts_new_results_after_it_is_emptied() {
         let cache = tempfile::tempdir().unwrap();
         let (spool, mut writer) = create(cache.path());
-        writer.append(&CacheKey([1; 32]), 1, b"old").unwrap();
+        writer.append(&CacheKey([1; 32]), 1, b"old", &[]).unwrap();
         spool.clear();
-        writer.append(&CacheKey([2; 32]), 1, b"new").unwrap();
+        writer.append(&CacheKey([2; 32]), 1, b"new", &[]).unwrap();
         assert_eq!(keys(&spool), [2]);
     }
 

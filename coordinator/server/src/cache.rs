@@ -26,6 +26,7 @@
 //! for each result that refers to it.
 
 mod blob_files;
+mod checks;
 mod entry;
 mod evict;
 mod large_results;
@@ -66,6 +67,7 @@ use allhands_store::blobs::{Blob, Store};
 use bytes::Bytes;
 use tokio::sync::{mpsc as answers, oneshot};
 
+pub(crate) use checks::{Checked, Checks, ORDER_RECORD_BYTES_MAX};
 use entry::ResultHeader;
 use lmdb::OpenError;
 pub use local::LocalCache;
@@ -182,6 +184,7 @@ pub(crate) enum Request {
         arguments: Vec<Rows>,
         owner: String,
         caching: Caching,
+        checked: Checked,
         now_ms: u64,
     },
     /// Send a client the cached results of tasks that it has submitted, without waiting for the
@@ -192,6 +195,7 @@ pub(crate) enum Request {
         arguments: Rows,
         owner: String,
         caching: Caching,
+        checked: Checked,
         now_ms: u64,
         client: answers::UnboundedSender<ToClient>,
         /// Whether all tasks of the client's previous peek were hits. The service updates the flag
@@ -301,6 +305,8 @@ pub(crate) struct LookupResult {
     pub(crate) hits: RangeSet,
     /// Outcome segments of the hits.
     pub(crate) outcomes: Vec<(TaskRange, Bytes)>,
+    /// The tasks that have a result which must be checked first, each with its record.
+    pub(crate) unchecked: Vec<(u32, Bytes)>,
     /// Hits that need blobs from workers.
     pub(crate) needed_blobs: Vec<(u32, Vec<BlobId>)>,
     /// Blobs that the hits need, in the embedded worker's store. Held until the batch is forgotten.
@@ -331,6 +337,7 @@ pub(crate) struct Cache {
     lookups_in_flight: usize,
     /// Blobs held for each batch in the embedded worker's store.
     held_blobs: HashMap<BatchId, Vec<Blob>>,
+    pub(crate) checks: Checks,
     /// Batches that have a spool.
     spooled_batches: HashSet<BatchId>,
     /// Callers waiting for the result of a `ReduceCache` log entry, keyed by the number of the
@@ -357,6 +364,7 @@ impl Cache {
             queued_lookups: VecDeque::new(),
             lookups_in_flight: 0,
             held_blobs: HashMap::default(),
+            checks: Checks::default(),
             spooled_batches: HashSet::default(),
             pending_reductions: HashMap::default(),
             pending_imports: HashMap::default(),
@@ -384,6 +392,7 @@ impl Cache {
     /// Drops queued lookups when this node steps down. The next leader repeats them.
     pub(crate) fn clear_lookups(&mut self) {
         self.queued_lookups.clear();
+        self.checks = Checks::default();
     }
 
     /// Whether results may exist: the service runs, or its directory exists.
@@ -437,6 +446,7 @@ impl Cache {
     /// Releases the blobs held for a batch.
     pub(crate) fn forget_batch(&mut self, batch: &BatchId) {
         drop(self.held_blobs.remove(batch));
+        self.checks.forget_batch(batch);
         self.end_spool(*batch);
     }
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from allhands import _native
+from allhands import _native, _reads
 from allhands._caching import _fallback_keys, _history, _notices
 from allhands._caching._entry import Entry
 from allhands._shipping import _launcher, _workspace
@@ -75,6 +75,9 @@ class Caching:
         max_age_ms = None if max_age in (None, math.inf) else math.ceil(max_age * 1000)
         self._version = released, max_age_ms
 
+    def is_computed_by_caller(self) -> bool:
+        return not self._form.startswith("task")
+
     def function(self, namespace: str, version: int | None) -> _native.Function:
         released, max_age_ms = self._version
         cache = namespace, released if version is None else version, max_age_ms
@@ -104,6 +107,7 @@ class Caching:
 class KeyedCall:
     """One call of a cached function. `suffix` has the settings that belong to its key."""
 
+    @_reads.unobserved
     def __init__(
         self,
         caching: Caching,
@@ -122,6 +126,11 @@ class KeyedCall:
         self._key = Key(
             function, self.arguments, is_promised=not caching._by_code, changes=caching._changes
         )
+        #: The files that the call can read through objects which have opened them already.
+        self.open_files = [file for one in self._key.holdings for file in one.files]
+        self._caches = [cache for one in self._key.holdings for cache in one.caches]
+        if self._caches and caching.is_computed_by_caller():
+            self._add_lazy_loads()
         self.address = self._address(*self._key.code)
         self.released = _fallback_keys.ReleasedCall(caching, function, self.arguments)
 
@@ -129,10 +138,19 @@ class KeyedCall:
         self._history = _history.history_of(caching.name, *identity)
         self._history.note(self._key)
 
+    def _add_lazy_loads(self) -> None:
+        from allhands._caching import _lazy_loads
+
+        self._caches = _lazy_loads.of_user(self._caches)
+        for contents in map(_lazy_loads.unobserved_contents, self._caches):
+            self._suffix += contents.digest.hex()
+            self.open_files += contents.files
+
     def of_other_code(self) -> list[Address]:
         """Where other code may have stored a result for these arguments, the best first."""
         return [self._address(*other[:2]) for other in self._history.others(self._key)]
 
+    @_reads.unobserved
     def explain_miss(self, is_certain: bool) -> None:
         """Tell the user if stored results are passed over. The call may be a hit unless certain."""
         history = self._history
@@ -167,6 +185,10 @@ class KeyedCall:
                 yield
         finally:
             self.released.record_side_effects()
+            if self._caches:
+                from allhands._caching import _lazy_loads
+
+                _lazy_loads.accept(*self._caches)
 
             # Tasks get the globals as these calls have left them, and must still find their keys.
             if _session.entered is None and (changes := self._key.changes()):

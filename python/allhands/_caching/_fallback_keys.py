@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from allhands._folders import Place
+from allhands._native import RunFiles
 from allhands._shipping import _launcher
 from allhands._shipping._bytecode import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_edited
@@ -115,8 +116,9 @@ def recall(caching: "Caching", namespace: str, keys: list[str]) -> tuple[Any] | 
 class ReleasedRun:
     """A named run. Nothing is hashed until digests are asked for."""
 
-    def __init__(self, settings: "Settings") -> None:
+    def __init__(self, settings: "Settings", files: RunFiles) -> None:
         self._settings = settings
+        self._files = files
 
     def digests(self, call: Call, memo: dict[object, Any]) -> list[bytes]:
         """`memo` lasts as long as the pickle of the call's function."""
@@ -131,8 +133,8 @@ class ReleasedRun:
         from allhands._caching._released_runs import CallHasher
 
         # Those releases had imported joblib by now, which sets a variable.
-        env, _, files, initializer, outputs = self._settings
-        shared = env, own_variables(), files, initializer
+        env, _, initializer, outputs = self._settings
+        shared = env, own_variables(), self._files.released_digest(), initializer
 
         if not outputs:
             return CallHasher(shared)

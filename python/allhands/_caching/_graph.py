@@ -18,6 +18,7 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any
 
+from allhands import _reads
 from allhands._caching import _modules, _source_graph
 from allhands._caching._code import Facts, Path, digest_of, facts_of, strings_in
 from allhands._caching._definitions import (
@@ -32,7 +33,7 @@ from allhands._caching._definitions import (
 from allhands._caching._modules import LIBRARY_KINDS, Kind
 from allhands._caching._outline import Outline, outline_of
 from allhands._caching._source_graph import Start
-from allhands._caching._values import SCALAR_TYPES, Describer, Role
+from allhands._caching._values import SCALAR_TYPES, Describer, Holdings, Role
 from allhands._serialize import _deferred, _script
 from allhands._serialize._pickling import DEFINITION_TYPES
 from allhands._shipping import _module_settings
@@ -64,6 +65,7 @@ class Graph:
         self.bindings: dict[str, tuple[str, int]] = {}
         #: The globals and attributes that the code assigns.
         self.assigned: set[str] = set()
+        self.holdings = Holdings(set(), [], [])
 
     def describe_input(self, value: object, role: Role, is_ordered: bool = True) -> object:
         """Return the form of an argument. It includes the lambdas and local classes in it."""
@@ -289,6 +291,10 @@ class Graph:
             role = Role.GLOBAL if is_code else _role_of(home, name, value)
             self.parts[label] = digest_of(self._form(value, role))
 
+            if self.holdings.opaque:
+                self.holdings.opaque.clear()
+                self.holdings.files.update(_reads.files_named_by(home.name))
+
         # The code has the global's name, which is enough unless two namespaces have one name.
         return None if self._globals[place].count(" ") == 1 else self._globals[place]
 
@@ -317,6 +323,10 @@ class Graph:
         namespace = _script.attributes(sys.modules.get(module))
         if name in namespace and not _is_as_imported(module, outline, name, namespace[name]):
             self._global(namespace, _modules.find(module), name, [()])
+        elif name in namespace and name in outline.computed:
+            self.holdings.files.update(_reads.files_named_by(module))
+        elif type(namespace.get(name)) is _script.LRU_CACHE_TYPE:
+            self.holdings.caches.append(namespace[name])
 
     def _add_surroundings(self) -> None:
         """Add the command line if the code reads it, and the variables that it names."""

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from allhands._caching._code import digest_of
 from allhands._caching._graph import Graph
-from allhands._caching._values import Role
+from allhands._caching._values import Holdings, Role
 from allhands._wrapper import Wrapper
 
 
@@ -29,8 +29,9 @@ class Code(NamedTuple):
 class State:
     """What one function or class reaches at one time."""
 
-    def __init__(self, parts: dict[str, bytes]) -> None:
+    def __init__(self, parts: dict[str, bytes], holdings: Holdings) -> None:
         self.parts = parts
+        self.holdings = holdings
         groups: dict[str, list[object]] = {"code": [], "value": [], "input": []}
         for part in sorted(parts.items()):
             groups.get(part[0].partition(" ")[0], groups["code"]).append(part)
@@ -57,7 +58,7 @@ class Change(NamedTuple):
                 parts[label] = before
 
         # A lazily loaded model may depend on what else has changed, so then it counts.
-        undone = State(parts)
+        undone = State(parts, state.holdings)
         return undone if undone.digests == self.before else None
 
 
@@ -120,6 +121,7 @@ class Key:
             form = form, graph.describe_input(called, Role.CAPTURED)
         if not graph.is_empty():
             self._add_states_of_arguments(graph)
+        self.holdings = [graph.holdings, *[state.holdings for state in self._states]]
 
         digests = [state.digests for state in self._states]
         versions, values, inputs = ([one[at] for one in digests if one[at]] for at in range(3))
@@ -189,17 +191,18 @@ class Key:
         for label, definition in named:
             search = functools.partial(_search, definition)
             self._states.append(self._state(label, definition, search))
-        self._states.append(State(graph.finish()))
+        self._states.append(State(graph.finish(), graph.holdings))
 
     def _state(self, label: str, definition: object, search: Callable[[], Graph]) -> State:
         if self._memo is not None:
             place = bool(label), id(definition)
             if place not in self._memo:
-                self._memo[place] = State(search().parts), definition
+                graph = search()
+                self._memo[place] = State(graph.parts, graph.holdings), definition
             return self._memo[place][0]
 
         graph = search()
-        state = State(graph.parts)
+        state = State(graph.parts, graph.holdings)
         for changes in self.changes(), self._sent_changes:
             if changes and label in changes and (undone := changes[label].undo(state)):
                 state = undone

@@ -11,6 +11,8 @@ from allhands._worker import _output
 
 _ADVICE = "start the program again with ALLHANDS_RESUME=any-build"
 
+_told_of_reads: set[str] = set()
+
 
 def changed_text(subject: str, count: int | None, difference: str) -> str:
     results = {None: "results are", 1: "1 result is"}.get(count, f"{count} results are")
@@ -34,6 +36,19 @@ def count(namespace: str, name: str, version: int | None = None) -> int:
         listed = _native.count_results(namespace, name)
         return sum(results for of, results in listed if version is None or of == f"{version:032x}")
     return 0
+
+
+def tell_of_reads(name: str, change: str) -> None:
+    """Say that a result is passed over, since something that its call has read is different."""
+    if name in _told_of_reads:
+        return
+    _told_of_reads.add(name)
+
+    if _session.entered is not None:
+        _output.run_in_program(functools.partial(tell_of_reads, name, change))
+        return
+    with suppress(OSError, ValueError):
+        print(f"allhands: {name}: results are computed again, since {change}", file=sys.stderr)
 
 
 def tell(namespace: str, name: str, version: int | None, difference: str | None) -> None:

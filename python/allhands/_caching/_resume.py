@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeAlias
 
+from allhands import _native, _reads
 from allhands._caching import _fallback_keys, _history, _notices
 from allhands._caching._cache import CACHE_FORMAT_VERSION
 from allhands._caching._keys import Key, Memo
@@ -22,28 +23,29 @@ class Settings(NamedTuple):
     env: dict[str, str]
     #: The variables that the program has set.
     variables: object
-    files: bytes | None
     initializer: tuple[Callable[..., object] | None, tuple[Any, ...]]
     outputs: str
 
 
 class CallHasher:
-    def __init__(self, name: str, settings: Settings) -> None:
+    def __init__(self, name: str, settings: Settings, files: _native.RunFiles) -> None:
         self._name = name
         self._namespace = f"run:{name}"
         self._setting = _history.setting()
         self._shared = Key(None, tuple(settings), memo={})
-        self._released = _fallback_keys.ReleasedRun(settings)
+        self._released = _fallback_keys.ReleasedRun(settings, files)
         self._home = os.getcwd(), os.path.dirname(_launcher.script_path())
         #: The number of each function's results before this run, once it is needed.
         self._counts: dict[str, int] = {}
 
+    @_reads.unobserved
     def memo_of(self, function: object, definitions: list[object]) -> Memo:
         """Hash what a batch has pickled, before the program can change its globals."""
         memo: Memo = {}
         Key(function, definitions, memo=memo)
         return memo
 
+    @_reads.unobserved
     def hash_call(self, label: str, call: Call, memo: Memo) -> Digests:
         """`label` names the call's batch. `memo` belongs to the pickle that has its function."""
         key = Key(call[0], call[1:], memo=memo)

@@ -28,7 +28,7 @@ from types import (
     MethodType,
     ModuleType,
 )
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from allhands._caching._code import digest_of, facts_of
 from allhands._serialize import _deferred, _libraries, _script, _tensors
@@ -53,7 +53,20 @@ class Role(enum.IntEnum):
     COMPUTED_AT_IMPORT = enum.auto()
 
 
+class Holdings(NamedTuple):
+    """What values hold that their forms do not show, but that a call may read."""
+
+    #: The paths of open files and databases.
+    files: set[str]
+    #: The user's functions that have a `functools.cache`.
+    caches: list[Any]
+    #: The objects that cannot be pickled, and count by the statement that has made them.
+    opaque: list[object]
+
+
 class Definitions(Protocol):
+    holdings: Holdings
+
     def refer(self, definition: Any) -> object:
         """Return the form of a function, class or module."""
 
@@ -112,9 +125,13 @@ class Describer:
         numpy = sys.modules.get("numpy")
         if numpy and issubclass(kind, getattr(numpy, "ndarray", ())):
             return self._array(value, numpy)
+
+        holdings = self._definitions.holdings
+        if kind is _script.LRU_CACHE_TYPE:
+            holdings.caches.append(value)
         if (parts := _stand_in(value, kind)) is not None:
             return "special", self.form(parts)
-        if self._role >= Role.CAPTURED and (name := _handle_name(value, kind, self._role)):
+        if self._role >= Role.CAPTURED and (name := _handle_name(value, self._role, holdings)):
             return "handle", name
 
         try:
@@ -212,6 +229,8 @@ class Describer:
         identity = b""
         if self._role is not Role.COMPUTED_AT_IMPORT:
             identity = _identities.setdefault(id(value), (os.urandom(16), value))[0]
+        else:
+            self._definitions.holdings.opaque.append(value)
         return "unpicklable", identity, self.form((kind, _script.attributes(value)))
 
 
@@ -284,8 +303,9 @@ _PLUMBING = {
 }
 
 
-def _handle_name(value: Any, kind: type, role: Role) -> object:
+def _handle_name(value: Any, role: Role, holdings: Holdings) -> object:
     """What counts of an object that stands for something outside the process, or None."""
+    kind = type(value)
     for base in kind.__mro__:
         if base.__name__ in _PLUMBING.get(base.__module__, ()):
             return base.__name__
@@ -294,14 +314,19 @@ def _handle_name(value: Any, kind: type, role: Role) -> object:
 
     if issubclass(kind, io.IOBase) and not issubclass(kind, io.StringIO | io.BytesIO):
         is_standard = value is sys.stdout or value is sys.stderr
-        return "file", "" if is_standard else str(getattr(value, "name", id(value)))
+        name = "" if is_standard else str(getattr(value, "name", id(value)))
+        with suppress(Exception):
+            holdings.files.update([name] if value.readable() and os.path.isfile(name) else [])
+        return "file", name
 
-    # What a database holds is beyond any key, but not which database it is.
     if kind.__module__ == "sqlite3":
         with suppress(Exception):
             connection = getattr(value, "connection", value)
-            rows = connection.execute("pragma database_list")
-            return "sqlite", str([*map(_sqlite_file, rows)])
+            files = [*map(_sqlite_file, connection.execute("pragma database_list"))]
+            holdings.files.update(f"{file}{end}" for file in files if file for end in ("", "-wal"))
+            return "sqlite", str(files)
+
+    # What another database holds is beyond any record, but not which database it is.
     if hasattr(kind, "cursor") and hasattr(kind, "commit") and role is Role.GLOBAL:
         with suppress(Exception):
             return "database", str(getattr(value, "dsn", None) or value.info.dsn)
@@ -338,6 +363,7 @@ class _Sketcher(Describer):
     def __init__(self) -> None:
         super().__init__(self, Role.COMPUTED_AT_IMPORT)
         self._depth = 0
+        self.holdings = Holdings(set(), [], [])
 
     def form(self, value: Any) -> object:
         if self._depth > SORTING_DEPTH:

@@ -303,6 +303,12 @@ class Caller:
             self._at_start = now.at_start
         surroundings = self._at_start | now.surroundings | self._surroundings
 
+        # An initializer may set any variable.
+        if now.variables is not None and not self._initializer:
+            own = sorted(one for one in surroundings.variables.items() if one[0][:9] != "ALLHANDS_")
+            digest = hashlib.sha256(ascii((now.variables, own)).encode()).digest()
+            surroundings |= Surroundings(variables_digest=digest[:16])
+
         if self._packages and now.import_context:
             if self._preload is None or not self._has_own_processes:
                 self._preload = _preload.encode(self._packages, now.import_context)

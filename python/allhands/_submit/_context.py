@@ -17,7 +17,7 @@ import time
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
-from allhands import _folders, _native, _plugin
+from allhands import _folders, _native, _plugin, _reads
 from allhands._native import STARTUP, Surroundings
 from allhands._serialize._pickling import Parcel
 from allhands._shipping import _launcher, _workspace
@@ -84,6 +84,8 @@ class CallEnvironment(NamedTuple):
     at_start: Surroundings = Surroundings()
     #: For the imports of a template. A task's calls have none, and inherit those of their caller.
     import_context: ImportContext | None = None
+    #: The variables that the context gives tasks. None in a task.
+    variables: list[tuple[bytes, bytes | None]] | None = None
 
 
 class Files(NamedTuple):
@@ -121,6 +123,7 @@ class ContextObserver:
         self._seen: tuple[object, ...] = ()
         self._last: CallEnvironment | None = None
 
+    @_reads.unobserved
     def check_files(self, is_single_call: bool) -> None:
         """Check the program's packages, and the files given to `init`, for changes.
 
@@ -161,6 +164,7 @@ class ContextObserver:
             self._last = self._build(directory, places)
         return self._last
 
+    @_reads.unobserved
     def _build(self, directory: str, places: dict[str, _folders.Place]) -> CallEnvironment:
         if self._sources.update() or self._packed is None:
             self._packed = self._pack(pickle.dumps(self._sources.files))
@@ -202,7 +206,13 @@ class ContextObserver:
         }
         path = list(map(str, sys.path)) if local else None
         imports = ImportContext(directory, context.argv, decoded, path)
-        return CallEnvironment((pickle.dumps(context), arrays, []), surroundings, at_start, imports)
+
+        # The processes of an embedded cluster inherit the others.
+        given = {**posix.environ, **later} if self._is_embedded else later
+        counted = sorted(one for one in given.items() if not _native.is_of_login(one[0]))
+
+        parcel: Parcel = pickle.dumps(context), arrays, []
+        return CallEnvironment(parcel, surroundings, at_start, imports, counted)
 
     def _module_directories(self, working_directory: str) -> list[str]:
         """Return the directories of the script and its modules, except the working directory."""
@@ -311,6 +321,7 @@ class ContextApplier:
         #: overridden.
         self._replaced: Variables = {}
 
+    @_reads.unobserved
     def apply(self, parcel: Parcel) -> Context:
         """Apply the program's directory, import path and variables to this executor process.
 
@@ -327,6 +338,8 @@ class ContextApplier:
             vars(builtins).setdefault("display", _display)
         if context.argv != last.argv:
             sys.argv[:] = context.argv
+            for script in context.argv[:1]:
+                _reads.note_module(os.path.join(context.directory, script))
         if context.directory != last.directory:
             _workspace.change_directory(context.directory)
         if context.local is not None:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeVar, overload
 
-from allhands import _native
+from allhands import _native, _reads
 from allhands._errors import ClusterError
 from allhands._formatting import error_text
 from allhands._native import STARTUP, Surroundings
@@ -53,6 +53,7 @@ SESSION_ENDED_MESSAGE = (
 
 
 class Session:
+    @_reads.unobserved
     def __init__(
         self,
         slots: int | None,
@@ -76,6 +77,11 @@ class Session:
             has_template=True,
             local_outputs=_keyed_paths(files.outputs + files.shared) if self.is_embedded else [],
         )
+
+        #: The paths that tasks are given to read.
+        self.inputs = [*files.given, *files.by_variable, *files.shared]
+        paths = files.given + files.by_variable, files.outputs, files.shared
+        surroundings |= _native.name_inputs(paths)
 
         metadata = "" if self.is_embedded else _launcher.metadata()
         is_portable = _launcher.is_portable(metadata)
@@ -247,14 +253,25 @@ def _absolute(paths: os.PathLike[str] | Iterable[str | os.PathLike[str]]) -> lis
 
 def outputs() -> str:
     """Encode the paths that tasks write to, for use in cache keys. Empty if there are none."""
+    return _join(_output_paths()).hex()
+
+
+def relative_outputs() -> str:
+    """Like `outputs`, but the same in a copy of the project."""
+    paths = _output_paths()
+    return _join([os.path.relpath(path, directory()) for path in paths]).hex()
+
+
+@_reads.unobserved
+def _output_paths() -> list[str]:
     if entered is not None:
-        return _join(STARTUP.local_outputs or STARTUP.outputs).hex()
+        return STARTUP.local_outputs or STARTUP.outputs
 
     files = session().files
     paths = files.outputs + files.shared
     if paths and session().is_embedded:
         _native.allow_stored_outputs(paths)
-    return _join(_keyed_paths(paths)).hex()
+    return _keyed_paths(paths)
 
 
 def has_legacy_keys() -> bool:

@@ -1,7 +1,8 @@
-"""Follows the imports of a process that runs tasks.
+"""Follows the imports of this process.
 
-The worker is told of them, so that a first call does not count as slow. And the program's settings
-for a library wait until it is imported, so that they cannot change what its import does.
+What they read is recorded. A worker is told of them, so that a first call does not count as slow.
+And the program's settings for a library wait until it is imported, so that they cannot change what
+its import does.
 """
 
 import importlib
@@ -10,7 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from allhands import _native
+from allhands import _native, _reads
 
 #: These run before and after each import that is not part of another.
 before_imports: list[Callable[[], None]] = []
@@ -65,6 +66,7 @@ def watch() -> None:
         def __enter__(self) -> None:
             super().__enter__()
             _held_locks.add(self)
+            _reads.begin_import(self)
             tell_worker()
             report(before_imports)
 
@@ -75,6 +77,7 @@ def watch() -> None:
                 report(after_imports)
             finally:
                 _held_locks.discard(self)
+                _reads.end_import(self, self._name)
                 tell_worker()
 
     bootstrap._ModuleLockManager = ReportingLockManager

@@ -1,7 +1,7 @@
-"""Records the files and environment variables that tasks miss, so that the program can warn.
+"""Reports the files and environment variables that this process looks for.
 
-The Rust extension observes this process's calls to the C library
-(`worker/executor/src/workspace/`). The hooks here add what only the interpreter knows, mainly
+The Rust extension observes this process's calls to the C library: to record what a call reads
+(`_reads.py`), and to warn of what tasks miss (`worker/executor/src/workspace/`). The hooks here add what only the interpreter knows, mainly
 whether a call comes from the user's code or from a library. They wrap single functions, because
 an audit hook would slow down unrelated code, such as each call of `id`.
 """
@@ -22,10 +22,11 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
-from allhands import _native
+from allhands import _native, _reads
 from allhands._native import STARTUP
 from allhands._shipping import _workspace
 from allhands._shipping._sources import is_installed
+from allhands._worker import _imports
 
 #: Directory listings by these packages are ignored, because they search for modules.
 _LISTING_PACKAGES = {"_frozen_importlib_external", "pkg_resources", "pkgutil"}
@@ -40,14 +41,25 @@ _PATHLIB_INTERNALS = {"resolve", "_select_from", "_iterate_directories"}
 _ENVIRON_COPYING_PACKAGES = {"_collections_abc", "collections", "os", "pydantic_settings"}
 
 
-def watch() -> None:
-    """Install the hooks, if this process runs tasks for a remote cluster."""
-    if _workspace.is_on_cluster() and os.environ.get("ALLHANDS_OBSERVE") != "0":
+def install() -> None:
+    """Install the hooks that every process needs, to record what its calls read."""
+    _reads.start()
+    _imports.watch()
+    if _may_observe():
         _watch_variables()
+        _watch_listings()
+
+
+def _may_observe() -> bool:
+    return os.environ.get("ALLHANDS_OBSERVE") != "0"
+
+
+def watch() -> None:
+    """Install the other hooks, if this process runs tasks for a remote cluster."""
+    if _workspace.is_on_cluster() and _may_observe():
         if _workspace.directory or STARTUP.has_outputs:
             _watch_libraries()
         if _workspace.directory:
-            _watch_listings()
             _watch_commands()
         if _workspace.directory and STARTUP.has_outputs:
             _watch_checks()
@@ -57,22 +69,39 @@ def _watch_variables() -> None:
     get = os._Environ.__getitem__
     names = os._Environ.__iter__
 
+    # The names of the latest iteration, by their ids. A library that only copies the environment
+    # reads every variable with one of these, but depends on none.
+    listed: dict[int, object] = {}
+
     def get_item(self: Any, name: Any) -> Any:
-        try:
-            return get(self, name)
-        except KeyError:
-            _native.note_variable(os.fsencode(name))
-            raise
+        key = self.encodekey(name)
+        value = self._data.get(key)
+        if id(name) not in listed:
+            _native.note_read_variable(key, value)
+        if value is None:
+            _native.note_variable(key)
+        return get(self, name)
 
     def iterate(self: Any) -> Any:
+        nonlocal listed
         package, file = _caller(_ENVIRON_COPYING_PACKAGES)
         # An extension module has no frame, so during its import the caller appears to be importlib.
         if package != "allhands" and not is_installed(file) and not file.startswith("<frozen"):
             _native.note_variable(b"*")
-        return names(self)
+            _native.note_all_variables()
+
+        # A name of one letter is the same object wherever it is used.
+        found = list(names(self))
+        listed = {id(name): name for name in found if len(name) > 1 and type(name) is str}
+        return iter(found)
+
+    def note_change(self: Any, name: Any, *_: object) -> None:
+        _native.note_changed_variable(self.encodekey(name))
 
     os._Environ.__getitem__ = get_item  # type: ignore[method-assign]
     os._Environ.__iter__ = iterate  # type: ignore[method-assign]
+    _before(os._Environ, "__setitem__", note_change)
+    _before(os._Environ, "__delitem__", note_change)
 
 
 def _watch_libraries() -> None:
@@ -85,12 +114,17 @@ def _watch_libraries() -> None:
 
 
 def _watch_listings() -> None:
-    def skip_for_import(path: object = None) -> None:
-        if path != "" and _caller()[0] in _LISTING_PACKAGES:
-            _native.skip_listing()
+    original = posix.listdir
 
-    _before(posix, "listdir", skip_for_import)
-    os.listdir = posix.listdir
+    @functools.wraps(original)
+    def listdir(path: Any = None) -> Any:
+        _native.skip_listing(_caller()[0] in _LISTING_PACKAGES)
+        try:
+            return original(path)
+        finally:
+            _native.skip_listing(False)
+
+    os.listdir = posix.listdir = _Unbound(listdir)
     os.supports_fd.add(os.listdir)
 
 

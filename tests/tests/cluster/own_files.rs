@@ -1,5 +1,5 @@
-//! The files that a program keeps for itself: tasks do not see its checkpoints, and a named run
-//! names the other files that make it begin afresh.
+//! The files that a program keeps for itself: tasks do not see its checkpoints, and they do not
+//! make a named run begin afresh.
 
 use std::fs;
 use std::path::Path;
@@ -8,9 +8,9 @@ use allhands::prelude::*;
 use allhands_common::options::{RunContext, process};
 use allhands_common::path::PathBytes;
 
-use crate::laptop::{AS_PROGRAM, Program, Project, with_both_kinds_of_workers};
+use crate::laptop::{Program, Project, with_both_kinds_of_workers};
 use crate::reuse::Reused;
-use crate::support::{allhands, run};
+use crate::support::run;
 
 pub(crate) const PROGRAMS: &[Program] =
     &[("sweeper", sweeper), ("peeker", peeker), ("scribbler", scribbler), ("stroller", stroller)];
@@ -51,7 +51,7 @@ fn run_as_driver(
 fn sweeper() {
     let here = std::env::current_dir().unwrap();
     let name = here.file_name().unwrap().to_str().unwrap();
-    let save = |n: u8| fs::write(format!("result{n}"), [n]).unwrap();
+    let save = |n: u8| fs::write(format!("result{n}"), fs::read("input").unwrap()).unwrap();
     Parallel::new().resume(name).run((0..2).map(delayed(save))).unwrap();
 }
 
@@ -127,72 +127,28 @@ pub(crate) fn warning_reaches_the_driver_with_a_flag_for_the_first_folder() {
     assert!(warning.ends_with("`allhands run --share .`"), "{warning}");
 }
 
-pub(crate) fn named_run_ignores_checkpoints_and_names_other_files() {
+pub(crate) fn named_run_of_a_driver_depends_only_on_the_files_that_it_reads() {
     let Some(dev) = Reused::hidden(2, "") else { return };
     let project = Project::new(&dev);
-    let start = |variables: &[(&str, &str)]| {
-        let (_, errors, _) = run_as_driver(&project, "sweeper", variables);
+    let results = ["result0", "result1"].map(|name| project.directory.join(name));
+    let start = || {
+        let (_, errors, _) = run_as_driver(&project, "sweeper", &[]);
         // A program that starts again finds its folder as it was sent.
-        for name in ["result0", "result1"] {
-            fs::remove_file(project.directory.join(name)).unwrap();
-        }
-        errors
+        let texts = results.each_ref().map(|path| fs::read_to_string(path).unwrap());
+        results.iter().for_each(|path| fs::remove_file(path).unwrap());
+        (texts, errors)
     };
     write(&project, &["input", "old"], "1");
-    assert_eq!(start(&[]), "");
-    write(&project, &["train.log", "ckpt/a"], "1");
-    let errors = start(&[]);
-    assert!(errors.contains("reusing 2 of 2"), "{errors}");
+    assert_eq!(start(), (["1", "1"].map(String::from), String::new()));
 
-    write(&project, &["input", "a", "b", "c", "d", "e", "ckpt/a"], "2");
+    write(&project, &["train.log", "ckpt/a", "new"], "1");
     fs::remove_file(project.directory.join("old")).unwrap();
-    let errors = start(&[]);
-    let files = "(changed: input; new: a, b, c and 2 more; removed: old)";
-    for part in ["earlier results (2)", files, "`--checkpoints PATH`"] {
-        assert!(errors.contains(part), "{errors}");
-    }
-    let errors = start(&[("ALLHANDS_OUTPUTS", "ckpt")]);
-    assert!(errors.contains("(new: ckpt/a). The checkpoint ckpt counts"), "{errors}");
-}
+    let (texts, errors) = start();
+    assert_eq!(texts, ["1", "1"]);
+    assert!(errors.contains("reusing 2 of 2") && !errors.contains("again"), "{errors}");
 
-pub(crate) fn named_run_does_not_blame_its_own_outputs() {
-    let Some(dev) = Reused::hidden(2, "") else { return };
-    for is_embedded in [false, true] {
-        let project = Project::new(&dev);
-        let start = |variable: &str| {
-            let mut command = project.command("sweeper");
-            if is_embedded {
-                command.env_remove("ALLHANDS_CLUSTER");
-            }
-            command.env("ALLHANDS_SHARE", ".").env("ALLHANDS_ENV", "RATE").env("RATE", variable);
-            run(&mut command).2
-        };
-        write(&project, &["input"], "1");
-        assert_eq!(start("1"), "");
-        let errors = start("2");
-        assert!(errors.contains("no call matches") && !errors.contains("Its files"), "{errors}");
-        write(&project, &["input"], "2");
-        let errors = start("2");
-        assert!(errors.contains("an earlier start's (changed: input)\n"), "{errors}");
-    }
-}
-
-pub(crate) fn driver_compares_a_list_of_several_pieces() {
-    let Some(dev) = Reused::hidden(2, "") else { return };
-    let project = Project::new(&dev);
-    let start = || {
-        let mut command = project.enter(allhands(["run", "--share", "."]));
-        run(command.arg(std::env::current_exe().unwrap()).args([AS_PROGRAM, "sweeper"])).2
-    };
-    // Long names that cannot be compressed fill the list with few files.
-    for n in 0..4500u32 {
-        let mut name = [0; 120];
-        blake3::Hasher::new().update(&n.to_le_bytes()).finalize_xof().fill(&mut name);
-        write(&project, &[&allhands_common::hex::encode(&name)], "");
-    }
-    write(&project, &["input"], "1");
-    start();
     write(&project, &["input"], "2");
-    let errors = start();
-    assert!(errors.contains("(changed: input; new: result0, result1). If only"), "{errors}");
+    let (texts, errors) = start();
+    assert_eq!(texts, ["2", "2"]);
+    assert!(errors.contains("computed again, since") && errors.contains("input"), "{errors}");
 }

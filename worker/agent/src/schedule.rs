@@ -6,6 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
+use allhands_common::options::Inputs;
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::resources::{Resources, is_saving_after};
 use allhands_common::time::Instant;
@@ -238,6 +239,12 @@ impl Agent {
             surroundings.inputs_digest = None;
             surroundings.files.changed_at_ns = None;
         }
+
+        // What a process has read for earlier tasks counts too, so it must have recorded that. But a
+        // pool keeps its processes, whatever its calls are for.
+        let are_recorded =
+            options.inputs.are_recorded && options.surroundings.python.process.pool.is_none();
+        options.inputs = Inputs { are_recorded, ..Inputs::default() };
 
         let kind = ExecutorKind {
             program: shared.program.id,

@@ -16,6 +16,7 @@ use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::id::TaskId;
 use allhands_common::limit::RANGE_TARGET_MS;
 use allhands_common::range::TaskRange;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentBuilder};
 use allhands_common::wire::executor::{FromExecutor, OutcomePart, Outcomes, StartedTaskRef};
 use allhands_os::own_threads;
@@ -74,6 +75,11 @@ impl Outcome<'_> {
         let arity = match (self.array_refs, self.description) {
             ([], "") => 1,
             ([], _) => 3,
+            (_, "") => 2,
+            // The string then has only what the task has read, which is found in a row of three too.
+            (refs, _) if ResultRefs::decode(refs).is_ok_and(|it| it.referenced_data.is_empty()) => {
+                3
+            }
             _ => 2,
         };
         builder.push(self.tag, strings[..arity].iter().copied());

@@ -17,6 +17,7 @@
 //!   sockets of all `async` tasks.
 //! * `stacks` gives the worker the stack traces of tasks. `subprocesses` notices that the kernel
 //!   may have killed a task's child process.
+//! * [`reads`] lets it record what tasks read, for their stored results.
 //! * `initializer` runs the program's function that prepares the process.
 //! * `environment` gives the process the directory, locale and log level of the calling program.
 //!   [`workspace`] manages the files of tasks on a worker that lacks that directory. `stdout`
@@ -39,6 +40,7 @@ mod logging;
 pub mod panics;
 pub mod predicates;
 pub mod program;
+pub mod reads;
 mod run;
 mod stacks;
 mod stdout;
@@ -122,6 +124,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     if let Err(error) = workspace::open(program) {
         exit_with(EXIT_CANNOT_RUN, &error.to_string());
     }
+    reads::start(program.interpreter_directories().is_none());
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,
         Err(error) => {

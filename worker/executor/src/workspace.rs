@@ -75,7 +75,6 @@ use folder::{FolderEntry, FolderLink};
 use inheritance::Inheritance;
 pub(crate) use inheritance::OutcomeFiles;
 pub(crate) use lists::LookupLists;
-pub use lookups::skip_listing;
 use lookups::{COMMAND_STARTED, LookupRecorder, PathOwner};
 use outputs::OutputTracker;
 use repairs::Repairs;
@@ -509,6 +508,22 @@ impl Workspace {
     /// Notes that tasks of `batch` run now.
     pub(crate) fn enter_batch(&self, batch: BatchId) {
         self.lookups.enter_batch(batch);
+    }
+
+    /// The outputs whose files are sent with outcomes, as tasks reach them.
+    pub(crate) fn sent_paths(&self) -> Vec<PathBuf> {
+        let Layout { root: Some(root), outputs, relocation_reason, .. } = &self.layout else {
+            return Vec::new();
+        };
+        match relocation_reason {
+            Some(_) => outputs.iter().map(|output| under_root(root, output)).collect(),
+            None => outputs.clone(),
+        }
+    }
+
+    /// A directory of the mount that has the program's files, if they are mounted.
+    pub(crate) fn mount_point(&self) -> Option<&Path> {
+        self.layout.mount().and(self.layout.root.as_deref())
     }
 
     pub(crate) const fn has_outputs(&self) -> bool {

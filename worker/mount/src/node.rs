@@ -145,6 +145,7 @@ impl Node {
     pub(crate) fn from_entry(layer: Arc<LayerState>, path: PathBuf, entry: Entry) -> Self {
         let is_read_only = !path.ancestors().any(|it| layer.config.outputs.contains(it));
         let mut sent = entry.attributes();
+        let changed = if let Entry::File(file) = &entry { file.changed } else { None };
         let mut node = match entry {
             Entry::Directory { .. } => {
                 // Tasks may make new files beside read-only ones.
@@ -170,7 +171,8 @@ impl Node {
             }
         };
         node.take_attributes(sent);
-        Self { is_read_only, ..node }
+        let changed = changed.map_or(node.changed, to_system_time);
+        Self { is_read_only, changed, ..node }
     }
 
     /// Takes the attributes that the program has sent, if any.

@@ -24,6 +24,7 @@ use std::time::Duration;
 use allhands_agent::SpawnParams;
 use allhands_common::id::{ExecutorId, JobId};
 use allhands_common::options::BatchOptions;
+use allhands_common::options::Inputs;
 use allhands_common::options::process::Environment;
 use allhands_common::options::surroundings::PythonProcess;
 use allhands_os::fd_passing;
@@ -160,7 +161,8 @@ pub(super) fn has_packages(spawn: &SpawnParams) -> bool {
 
 /// Returns the start parameters that an executor shares with its template.
 pub(super) fn template_params(spawn: &SpawnParams) -> SpawnParams {
-    let mut options = BatchOptions { affinity: None, ..spawn.options.clone() };
+    let mut options =
+        BatchOptions { affinity: None, inputs: Inputs::default(), ..spawn.options.clone() };
     options.surroundings.python.process = PythonProcess::default();
     SpawnParams { executor: ExecutorId(0), options, ..spawn.clone() }
 }

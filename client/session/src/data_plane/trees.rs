@@ -13,6 +13,7 @@ pub mod late_files;
 mod pack_cache;
 mod parts;
 mod progress;
+mod run_files;
 mod sources;
 
 use std::collections::VecDeque;
@@ -32,8 +33,6 @@ use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_os::machine;
 use allhands_os::sync::{Mutex, MutexGuard};
 pub use allhands_store::folder::Check;
-pub use allhands_store::folder::inventory::Inventory;
-pub use allhands_store::folder::runs::RunLog;
 use allhands_store::folder::{Part, runs, split_tree_id};
 use allhands_store::tree::scan::ScannedFile;
 use allhands_store::tree::{pack, stamp};
@@ -47,6 +46,7 @@ pub(crate) use folders::{
 use pack_cache::PackCache;
 use parts::Parts;
 use progress::TreeProgress;
+pub use run_files::RunFiles;
 use sources::TreeSource;
 pub use sources::environment;
 

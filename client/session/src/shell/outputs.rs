@@ -7,6 +7,7 @@ use std::sync::mpsc::Sender;
 use allhands_calls::caller_span::CallerSpan;
 use allhands_calls::outputs::change::file_clock;
 use allhands_calls::outputs::placement::Placements;
+use allhands_calls::reads;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{BatchId, SessionId, TaskId};
@@ -277,6 +278,7 @@ impl Shell {
     fn deliver_arrival(&mut self, arrival: Arrival) {
         match arrival {
             Arrival::Outcomes { batch, range, segment, arrays } => {
+                reads::include_outcomes(&segment);
                 self.route_outcomes(batch, range, segment, arrays);
             }
             Arrival::AwaitedOutcome(given, named) => {

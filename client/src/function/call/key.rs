@@ -1,6 +1,8 @@
 //! Computes the cache key of a call, by encoding its arguments again in canonical form. Two more
-//! things may be mixed in: the call's other inputs, such as files, and the full encoding of any
+//! things may be mixed in: the call's other inputs, such as `env`, and the full encoding of any
 //! argument whose canonical form loses information.
+
+use std::path::{Path, PathBuf};
 
 use allhands_common::caching::CacheKey;
 use allhands_common::options::process::surroundings;
@@ -14,14 +16,21 @@ use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, TASKS};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is_lossy};
 
-/// A digest of what a call depends on besides its arguments: environment variables, input files,
-/// output paths and the initializer.
+/// A digest of what a call is given besides its arguments: environment variables, output paths and
+/// the initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct InputsDigest(blake3::Hash);
+pub(crate) struct InputsDigest {
+    /// `None` if it is given nothing of that.
+    present: Option<blake3::Hash>,
+    /// The digest of releases up to 0.1.5, which covered the named files too. It is computed only if
+    /// their results are wanted.
+    released: Option<blake3::Hash>,
+}
 
 /// In a task, the digest that it inherits from its caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
-    executor::tasks::inputs_digest().map(|bytes| InputsDigest(bytes.into()))
+    let present = executor::tasks::inputs_digest().map(Into::into);
+    present.map(|_| InputsDigest { present, released: None })
 }
 
 /// Whether this is a task whose calls inherit an initializer.
@@ -30,8 +39,7 @@ pub(crate) fn inherits_initializer() -> bool {
 }
 
 impl InputsDigest {
-    /// Computes the digest, reading the contents of the input files. Returns `None` if all inputs
-    /// are empty and no digest is inherited.
+    /// Returns `None` if all inputs are empty and no digest is inherited.
     pub(crate) fn compute(
         env: &[(String, String)],
         paths: &NamedPaths,
@@ -42,24 +50,41 @@ impl InputsDigest {
         if env.is_empty() && paths.is_empty() && initializer.is_none() {
             return Ok(inherited);
         }
+
         // The map sorts the environment variables, so their order does not affect the digest. For a
         // repeated name, the last value wins.
         let env: SortedMap<_, _> = env.iter().map(|(name, value)| (name, value)).collect();
-        let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 given to a call");
-        let mut add = |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
-        add(inherited.as_ref().map_or(&[], |given| given.0.as_bytes()));
-        add(&if paths.has_inputs() { paths.digest(check)? } else { [0; 16] });
-        add(initializer.map_or(&[], |digest| digest));
-        for text in env.iter().flat_map(|(name, value)| [name, value]) {
-            add(text.as_bytes());
-        }
+        let inherited = inherited.and_then(|given| given.present);
+        let digest = |files: [u8; 16], outputs: &[&Path]| {
+            let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 given to a call");
+            let mut add =
+                |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
+            add(inherited.as_ref().map_or(&[], |given| given.as_bytes()));
+            add(&files);
+            add(initializer.map_or(&[], |digest| digest));
+            env.iter().flat_map(|(name, value)| [name, value]).for_each(|it| add(it.as_bytes()));
+            outputs.iter().for_each(|path| add(path.as_os_str().as_encoded_bytes()));
+            hasher.finalize()
+        };
+
         // The outputs are part of the key, because a result that was cached without its output
-        // files is of no use.
-        for path in &resolved(&paths.writable())? {
-            add(path.as_os_str().as_encoded_bytes());
-        }
+        // files is of no use. Their paths are relative, so that a copy of the project has the same.
+        let outputs = resolved(&paths.writable())?;
+        let outputs: Vec<_> = outputs.iter().map(PathBuf::as_path).collect();
+        let here = std::env::current_dir().unwrap_or_default();
+        let relative: Vec<_> =
+            outputs.iter().map(|it| it.strip_prefix(&here).unwrap_or(it)).collect();
         paths.allow_stored_outputs();
-        Ok(Some(Self(hasher.finalize())))
+
+        let is_given = !env.is_empty() || !outputs.is_empty() || initializer.is_some();
+        let present = if is_given { Some(digest([0; 16], &relative)) } else { inherited };
+
+        let mut released = None;
+        if other_code::is_any_build_wanted() {
+            let files = if paths.has_inputs() { paths.digest(check)? } else { [0; 16] };
+            released = Some(digest(files, &outputs));
+        }
+        Ok(Some(Self { present, released }))
     }
 
     /// Whether a task of this program can make a cached call. Only `#[task(cache)]` matters here,
@@ -69,12 +94,16 @@ impl InputsDigest {
     }
 
     /// The form in which a batch passes this digest on to the calls that its tasks make.
-    pub(crate) const fn to_bytes(self) -> [u8; 32] {
-        *self.0.as_bytes()
+    pub(crate) fn to_bytes(self) -> Option<[u8; 32]> {
+        self.present.map(Into::into)
     }
 
     pub(super) fn mix_into(&self, key: CacheKey) -> CacheKey {
-        extend_key(key, self.0.as_bytes())
+        self.present.map_or(key, |digest| extend_key(key, digest.as_bytes()))
+    }
+
+    pub(super) fn mix_into_released(&self, key: CacheKey) -> CacheKey {
+        self.released.map_or(key, |digest| extend_key(key, digest.as_bytes()))
     }
 }
 

@@ -21,7 +21,7 @@ use super::{Call, find_cached_results};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
 use crate::function::registry::CacheSettings;
-use crate::function::registry::code::{self, Code};
+use crate::function::registry::code::{self, Code, PROMISED_PREFIX};
 
 /// How long a call waits for the cache's listing, if that serves only the notice.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,9 +55,19 @@ pub(crate) fn resume_setting() -> Result<Option<bool>, RunFailure> {
 /// Whether calls with these settings look for the results of other code. A task cannot, since it
 /// cannot list the cache.
 pub(super) fn is_wanted(settings: &CacheSettings) -> bool {
+    settings.code.is_some() && is_any_build_wanted()
+}
+
+pub(super) fn is_any_build_wanted() -> bool {
     static IS_WANTED: LazyLock<bool> =
         LazyLock::new(|| matches!(resume_setting(), Ok(Some(true))) && !executor::is_executor());
-    settings.code.is_some() && *IS_WANTED
+    *IS_WANTED
+}
+
+/// Whether a listed version is one of releases up to 0.1.5, which knew neither what code a function
+/// can run nor what it reads.
+fn is_released(version: &str) -> bool {
+    !version.contains('@') && !version.starts_with(PROMISED_PREFIX)
 }
 
 impl Call {
@@ -66,14 +76,14 @@ impl Call {
     pub(crate) fn tie_to_build(&mut self) {
         let Some(key) = self.arguments.cache_key() else { return };
         let is_of_library =
-            |settings: &&CacheSettings| matches!(settings.code, Some(Code::Library(_)));
+            |settings: &&CacheSettings| matches!(settings.code, Some(Code::Library));
         let Some(settings) = self.cache_settings().filter(is_of_library) else { return };
         // The library's id has been computed from the build, so that is known.
         let Some(build) = code::this_build() else { return };
 
         let build = code::short(&build.program.0);
         let mut settings = settings.clone();
-        settings.code = Some(Code::Build(build));
+        settings.code = Some(Code::Build);
         settings.caching.version += &format!("/{build:032x}");
 
         self.overrides_mut().cache_settings = Some(Arc::new(settings));
@@ -106,7 +116,11 @@ impl Call {
 
         let settings = self.cache_settings()?.in_version(version);
         let key = key::of_call(self.entry, &settings, &parts.canonical_arguments, &self.arguments);
-        let key = parts.inputs.map_or(key, |inputs| inputs.mix_into(key));
+        let key = match parts.inputs {
+            Some(inputs) if is_released(version) => inputs.mix_into_released(key),
+            Some(inputs) => inputs.mix_into(key),
+            None => key,
+        };
         Some(build.map_or(key, |build| key::extend_key(key, &build.to_le_bytes())))
     }
 }
@@ -197,6 +211,12 @@ fn list(
     functions.retain(|listed| {
         listed.results > 0 && listed.function == own.function && listed.namespace == own.namespace
     });
+
+    // With another number, the user has said that the results differ.
+    if settings.code == Some(Code::Promised) {
+        let number = own.version.trim_start_matches(PROMISED_PREFIX);
+        functions.retain(|listed| listed.version.trim_start_matches(PROMISED_PREFIX) == number);
+    }
     Ok(functions)
 }
 
@@ -204,16 +224,17 @@ fn tell_of_latest(settings: &CacheSettings, listed: &[CachedFunction]) {
     // Calls with and without an initializer never share results, even if the code is the same.
     let has_initializer = |version: &str| version.contains('/');
     let is_comparable = |function: &&CachedFunction| {
-        !function.version.contains('@')
+        is_released(&function.version)
             || has_initializer(&function.version) == has_initializer(&settings.caching.version)
     };
     let latest = listed.iter().filter(is_comparable).max_by_key(|function| function.used_ms);
     let Some(latest) = latest else { return };
 
-    let cause = match (latest.version.contains('@'), settings.code) {
-        (false, _) => "it is not known which code has computed them",
-        (true, Some(Code::Library(_))) => "its library has been compiled again",
-        (true, Some(Code::Build(_)) | None) => "the program has changed",
+    let cause = match (is_released(&latest.version), settings.code) {
+        (_, Some(Code::Promised)) => "it is not known what their calls have read",
+        (true, _) => "it is not known which code has computed them",
+        (false, Some(Code::Library)) => "its library has been compiled again",
+        (false, Some(Code::Build) | None) => "the program has changed",
     };
     let results = match latest.results {
         1 => "1 stored result is".to_owned(),

@@ -17,7 +17,7 @@ use allhands_common::caching::{CacheKey, Caching, RUN_PREFIX};
 use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 
 use crate::function::entry::Entry;
-use crate::function::registry::code::{self, Code};
+use crate::function::registry::code::{self, Code, PROMISED_PREFIX};
 use crate::function::registry::state::{FunctionState, state_of};
 use crate::function::registry::{TASKS, Task, TaskCaching, Version};
 use crate::payload::Codec;
@@ -31,7 +31,7 @@ pub(crate) struct CacheSettings {
     /// Whether a cached result must be checked against its type, because the type may change
     /// without changing the key.
     pub(crate) may_be_stale: bool,
-    /// What the results belong to. `None` if the attribute or an interpreter decides that.
+    /// What the results belong to. `None` if no other code's results can be found.
     pub(crate) code: Option<Code>,
     /// The function's hash, which is the first input of every key.
     function_hash: [u8; 32],
@@ -118,13 +118,15 @@ impl CacheSettings {
         let mut code = None;
         let version = match (task, chosen) {
             (Some(task), Version::Code) => {
-                let (Code::Library(id) | Code::Build(id)) = *code.insert(code::id_of(task)?);
+                let (kind, id) = code::id_of(task)?;
+                code = Some(kind);
                 format!("{:032x}@{id:032x}", task.digest.0)
             }
             (Some(task), Version::Digest) => format!("{:032x}", task.digest.0),
-            (_, Version::Number { number, depends_on: None }) => number.to_string(),
-            (_, Version::Number { number, depends_on: Some(others) }) => {
-                format!("{number}+{:032x}", others.0)
+            (_, Version::Number { number, depends_on }) => {
+                code = Some(Code::Promised);
+                let others = depends_on.map(|others| format!("+{:032x}", others.0));
+                format!("{PROMISED_PREFIX}{number}{}", others.unwrap_or_default())
             }
             (None, Version::Code | Version::Digest) | (_, Version::Program) => {
                 let name = entry.name().ok()?;

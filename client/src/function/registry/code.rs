@@ -36,25 +36,30 @@ pub(crate) fn this_build() -> Option<Build> {
     program::own_build()
 }
 
-/// The id of the code that `task` can run, if it is called without an initializer.
-pub(super) fn id_of(task: &Task) -> Option<Code> {
+/// The code that `task` can run and its id, if it is called without an initializer.
+pub(super) fn id_of(task: &Task) -> Option<(Code, u128)> {
     let build = this_build()?;
     Some(match task.library.filter(|_| !has_registries()) {
         Some(library) => {
             // Cargo does not notice when a shared library is replaced.
             let both = blake3::keyed_hash(&build.shared_libraries, &library.to_bytes());
-            Code::Library(short(both.as_bytes()))
+            (Code::Library, short(both.as_bytes()))
         }
-        None => Code::Build(short(&build.program.0)),
+        None => (Code::Build, short(&build.program.0)),
     })
 }
 
 /// What a function's results belong to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Code {
-    Library(u128),
-    Build(u128),
+    Library,
+    Build,
+    /// The function's `version` stands for its code.
+    Promised,
 }
+
+/// Comes before the number of a `version`. The results of releases up to 0.1.5 lack it.
+pub(crate) const PROMISED_PREFIX: char = 'v';
 
 /// The first half of a hash.
 pub(crate) fn short(hash: &[u8; 32]) -> u128 {

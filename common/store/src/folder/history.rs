@@ -20,7 +20,8 @@ use crate::tree::{digest, encoded};
 /// The most bytes that encoded versions may unpack to.
 const ENCODED_BYTES_MAX: u64 = 1 << 30;
 
-/// Begins a frame that zstd skips. The attributes are in one, since earlier releases know none.
+/// Begins a frame that zstd skips. Attributes and change times are in such frames, since earlier
+/// releases know neither.
 const SKIPPABLE_MAGIC: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +49,10 @@ pub struct FileEntry {
     /// `None` from a program of an earlier release.
     #[serde(skip)]
     pub(super) mode: Option<u16>,
+    /// The change time that tasks see. It differs between any two files and their versions, since
+    /// tasks cannot see the program's inodes. `None` from a program of an earlier release.
+    #[serde(skip)]
+    pub changed: Option<FileTime>,
 }
 
 impl Entry {
@@ -199,9 +204,13 @@ impl History {
             entry => entry.and_then(Entry::attributes),
         });
         let attributes = zstd::bulk::compress(&encoded(&Vec::from_iter(attributes)), 3)?;
+        let times = changes.iter().flatten().map(|(_, entry)| match entry {
+            Some(Entry::File(file)) => file.changed,
+            _ => None,
+        });
+        let times = zstd::bulk::compress(&encoded(&Vec::from_iter(times)), 3)?;
         let changes = zstd::bulk::compress(&encoded(&(versions.start, changes)), 3)?;
-        let length = (attributes.len() as u32).to_le_bytes();
-        Ok([&SKIPPABLE_MAGIC[..], &length, &attributes, &changes].concat())
+        Ok([skippable_frame(&attributes), skippable_frame(&times), changes].concat())
     }
 
     /// Adds the versions that follow the known ones.
@@ -210,11 +219,15 @@ impl History {
     /// The bytes are damaged, or have other versions.
     pub fn extend(&mut self, compressed: &[u8]) -> io::Result<()> {
         let (first, mut versions): (u32, Vec<Changes>) = decompress(compressed)?;
-        let skipped = compressed.strip_prefix(&SKIPPABLE_MAGIC).and_then(|frame| {
-            let (length, rest) = frame.split_first_chunk()?;
-            rest.get(..u32::from_le_bytes(*length) as usize)
-        });
-        let all: Vec<Option<Attributes>> = skipped.map(decompress).transpose()?.unwrap_or_default();
+        let mut rest = compressed;
+        let all: Vec<Option<Attributes>> = take_skippable_frame(&mut rest)?;
+        let times: Vec<Option<FileTime>> = take_skippable_frame(&mut rest)?;
+
+        for ((_, entry), time) in versions.iter_mut().flatten().zip(times) {
+            if let Some(Entry::File(file)) = entry {
+                file.changed = time;
+            }
+        }
         for ((_, entry), sent) in versions.iter_mut().flatten().zip(all) {
             match entry {
                 Some(Entry::Directory { attributes, .. }) => *attributes = sent,
@@ -230,6 +243,22 @@ impl History {
         }
         Ok(())
     }
+}
+
+fn skippable_frame(contents: &[u8]) -> Vec<u8> {
+    [&SKIPPABLE_MAGIC[..], &(contents.len() as u32).to_le_bytes(), contents].concat()
+}
+
+/// Decodes the list in the frame that begins `rest`. It is empty if the sender has had no such frame.
+fn take_skippable_frame<T: DeserializeOwned>(rest: &mut &[u8]) -> io::Result<Vec<T>> {
+    let split = rest.strip_prefix(&SKIPPABLE_MAGIC).and_then(|frame| {
+        let (length, rest) = frame.split_first_chunk()?;
+        rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+    });
+    let Some((contents, after)) = split else { return Ok(Vec::new()) };
+
+    *rest = after;
+    decompress(contents)
 }
 
 fn decompress<T: DeserializeOwned>(compressed: &[u8]) -> io::Result<T> {

@@ -1,8 +1,8 @@
 //! Lets a named run resume although it has changed the folder that it reads.
 //!
-//! The keys of a run's results cover the folder's contents. So the program records the folder as
-//! the run first found it, its *origin*, and logs what tasks write. A later start uses the origin's
-//! digest again if the logs explain every difference.
+//! A result is used only if the files that its call has read are unchanged, or if the folder's digest
+//! is. So the program records the folder as the run first found it, its *origin*, and logs what tasks
+//! write. A later start uses the origin's digest again if the logs explain every difference.
 //!
 //! ```text
 //! DIR/RUN-NUMBER/origin         the hash of each file
@@ -35,7 +35,7 @@ use crate::tree::scan::{ScannedFile, wall_clock};
 use crate::tree::{digest, encoded};
 
 /// How often a run's log is marked as still going.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An origin is removed when no run has used it for this long.
 const ORIGIN_AGE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -53,9 +53,6 @@ static LOGS: Mutex<Vec<(Arc<File>, bool)>> = Mutex::new(Vec::new());
 static USED_ORIGINS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 type PathKey = [u8; 16];
-
-/// For the digest of each origin, the files whose difference from it does not count.
-pub(super) type Excuses = BTreeMap<[u8; 16], BTreeSet<PathKey>>;
 
 #[derive(Serialize, Deserialize)]
 struct Origin {
@@ -94,21 +91,17 @@ struct Comparison {
     presumed_outputs: Vec<PathBuf>,
     /// The origin's files that have changed or are gone.
     replaced: Vec<PathKey>,
-    /// The files whose difference is explained.
-    excused: Vec<PathKey>,
 }
 
 /// A named run that is going.
 #[derive(Debug)]
 pub struct RunLog {
-    /// What stands for the folder in the run's keys.
+    /// What stands for the folder in the records of the run's results.
     pub digest: [u8; 16],
     /// The new files that are taken for outputs, although the run's tasks have not sent them.
     pub presumed_outputs: Vec<PathBuf>,
-    pub(super) excuses: Excuses,
     origin: PathBuf,
-    file: Arc<File>,
-    heartbeat: Option<(Sender<()>, JoinHandle<()>)>,
+    heartbeat: Option<Heartbeat>,
 }
 
 impl RunLog {
@@ -132,10 +125,8 @@ impl RunLog {
         let mut earlier_outputs = BTreeSet::new();
         let mut unused = list_origins(directory, &run).into_iter().filter(|it| !used.contains(it));
         let mut new_digest = contents.digest;
-        let mut excuses = Excuses::new();
         let resumed = unused.find_map(|path| {
             let found = compare(&path, roots, contents, script, &mut earlier_outputs)?;
-            excuses.entry(found.digest).or_default().extend(&found.excused);
             // The user has restored the folder, but some of its results come from a later state.
             if !found.is_explained && found.digest == contents.digest {
                 new_digest = digest(&(contents.digest, &number));
@@ -161,10 +152,10 @@ impl RunLog {
         for earlier in used.iter().take(EARLIER_RUNS_MAX) {
             _ = fs::hard_link(&path, earlier.join(format!("later-{number}")));
         }
-        let heartbeat = Some(start_heartbeat(Arc::clone(&file), lease)?);
+        let heartbeat = Some(Heartbeat::start(Arc::clone(&file), lease)?);
         used.push(origin.clone());
-        LOGS.lock().push((Arc::clone(&file), false));
-        Ok(Self { digest, presumed_outputs, excuses, origin, file, heartbeat })
+        LOGS.lock().push((file, false));
+        Ok(Self { digest, presumed_outputs, origin, heartbeat })
     }
 
     /// Lets this process resume the run.
@@ -175,25 +166,44 @@ impl RunLog {
 
 impl Drop for RunLog {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.heartbeat.take() {
-            drop(stop);
-            _ = thread.join();
-        }
         // The tasks of a failed run take a moment to stop.
         let has_failed = !USED_ORIGINS.lock().contains(&self.origin);
-        mark_going(&self.file, HEARTBEAT_INTERVAL * u32::from(has_failed));
+        if let Some(heartbeat) = self.heartbeat.take() {
+            heartbeat.stop(HEARTBEAT_INTERVAL * u32::from(has_failed));
+        }
     }
 }
 
-fn start_heartbeat(log: Arc<File>, lease: Duration) -> io::Result<(Sender<()>, JoinHandle<()>)> {
-    let (stop, stopped) = channel();
-    let beat = move || loop {
-        mark_going(&log, lease + 2 * HEARTBEAT_INTERVAL);
-        if stopped.recv_timeout(HEARTBEAT_INTERVAL) != Err(RecvTimeoutError::Timeout) {
-            return;
-        }
-    };
-    Ok((stop, thread::Builder::new().name("allhands-run-log".into()).spawn(beat)?))
+/// Keeps the modification time of a log ahead of the clock.
+#[derive(Debug)]
+pub(super) struct Heartbeat {
+    log: Arc<File>,
+    stop: Sender<()>,
+    thread: JoinHandle<()>,
+}
+
+impl Heartbeat {
+    /// The run's tasks may go on for `lease` if this process is killed.
+    pub(super) fn start(log: Arc<File>, lease: Duration) -> io::Result<Self> {
+        let (stop, stopped) = channel();
+        let marked = Arc::clone(&log);
+        let beat = move || loop {
+            mark_going(&marked, lease + 2 * HEARTBEAT_INTERVAL);
+            if stopped.recv_timeout(HEARTBEAT_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        };
+
+        let thread = thread::Builder::new().name("allhands-run-log".into()).spawn(beat)?;
+        Ok(Self { log, stop, thread })
+    }
+
+    /// Marks the run as going for only `time` more.
+    pub(super) fn stop(self, time: Duration) {
+        drop(self.stop);
+        _ = self.thread.join();
+        mark_going(&self.log, time);
+    }
 }
 
 fn mark_going(log: &File, time: Duration) {
@@ -224,11 +234,11 @@ pub(super) fn note_output(path: &Path, digest: Option<[u8; 16]>) {
     }
 }
 
-pub(super) fn path_key(path: &Path) -> PathKey {
+fn path_key(path: &Path) -> PathKey {
     digest(&path.as_os_str())
 }
 
-fn modified(path: &Path) -> Option<Duration> {
+pub(super) fn modified(path: &Path) -> Option<Duration> {
     path.metadata().ok()?.modified().ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()
 }
 
@@ -246,7 +256,7 @@ fn list_origins(directory: &Path, run: &str) -> SortedSet<PathBuf> {
 }
 
 /// Removes the subdirectories that no run has added to for a long time.
-pub fn remove_expired(directory: &Path) {
+pub(super) fn remove_expired(directory: &Path) {
     for origin in list(directory, "") {
         if modified(&origin).is_some_and(|time| time + ORIGIN_AGE_MAX < wall_clock()) {
             _ = fs::remove_dir_all(origin);
@@ -283,7 +293,6 @@ fn compare(
     let mut is_explained = origin.links_digest == contents.links_digest;
     let mut presumed_outputs = Vec::new();
     let mut replaced = Vec::new();
-    let mut excused = Vec::from_iter(script.map(path_key));
     for (file, hash) in &contents.files {
         let key = path_key(file.path());
         let before = origin.files.remove(&key);
@@ -296,7 +305,6 @@ fn compare(
         }
         replaced.extend(before.map(|_| key));
         if own.has_sent(key, file) {
-            excused.push(key);
             continue;
         }
         let is_new = before.is_none() || origin.earlier_outputs.contains(&key);
@@ -305,7 +313,6 @@ fn compare(
             && (own.was_going_at(file) || later.was_going_at(file) || later.has_sent(key, file));
         is_explained &= is_output;
         if is_output {
-            excused.push(key);
             outputs.insert(key);
             presumed_outputs.push(file.path().into());
         }
@@ -313,9 +320,8 @@ fn compare(
     let was_removed =
         |key: &PathKey| own.sent.get(key).is_some_and(|digests| digests.contains(&None));
     is_explained &= origin.files.keys().all(was_removed);
-    excused.extend(origin.files.keys().filter(|key| was_removed(key)));
     replaced.extend(origin.files.keys());
-    Some(Comparison { digest: origin.digest, is_explained, presumed_outputs, replaced, excused })
+    Some(Comparison { digest: origin.digest, is_explained, presumed_outputs, replaced })
 }
 
 impl Writes {

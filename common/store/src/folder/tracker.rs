@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +19,7 @@ use allhands_common::wire::folder::Attributes;
 use super::watch::DirectoryEvents;
 use super::{Entry, FileEntry, History, INPUT_ROOTS};
 use crate::attributes;
-use crate::program::manifest_of;
+use crate::digests;
 use crate::tree::scan::{self, PackedFile, Scan, ScannedFile, TreeWalker, Visitor};
 use crate::tree::{Kind, Selection, digest, error_context, kept};
 
@@ -75,7 +75,6 @@ pub struct Contents {
     /// A digest of the paths, contents and links, which does not depend on any file's times.
     pub digest: [u8; 16],
     pub(super) files: Vec<(ScannedFile, BlobId)>,
-    pub(super) links: Vec<(OsString, OsString)>,
     pub(super) links_digest: [u8; 16],
 }
 
@@ -347,8 +346,16 @@ impl Tracker {
                     let PackedFile { size_bytes, is_executable, mtime, .. } = file.file;
                     change_time = change_time.max(file.changed_at());
                     let mode = Some(file.mode | FILE_MODE_MIN);
+                    let changed = Some(file.distinct_change_time());
                     self.files.push(file);
-                    Entry::File(FileEntry { number: 0, size_bytes, is_executable, mtime, mode })
+                    Entry::File(FileEntry {
+                        number: 0,
+                        size_bytes,
+                        is_executable,
+                        mtime,
+                        mode,
+                        changed,
+                    })
                 }
             };
             changes.push((path, Some(entry)));
@@ -409,7 +416,7 @@ impl Tracker {
         for (path, entry) in self.history.walk(LATEST, "/".as_ref()) {
             match entry {
                 Entry::File(FileEntry { number, .. }) => {
-                    let read = || File::open(&path).and_then(|file| Ok(manifest_of(&file)?.id()));
+                    let read = || digests::of_file(&path);
                     let hash = self.hashes.get(number).copied().map_or_else(read, Ok);
                     let hash = hash.map_err(error_context("read", &path))?;
                     self.hashes.insert(*number, hash);
@@ -424,7 +431,7 @@ impl Tracker {
         hashes.sort_unstable();
         links.sort_unstable();
         let links_digest = digest(&links);
-        let contents = Contents { digest: digest(&(hashes, &links)), files, links, links_digest };
+        let contents = Contents { digest: digest(&(hashes, &links)), files, links_digest };
         Ok(Arc::clone(self.contents.insert(contents.into())))
     }
 }

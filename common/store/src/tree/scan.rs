@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use allhands_common::id::PackId;
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::wire::folder::FileTime;
 use allhands_os::elf::Version;
 use allhands_os::file_system;
 use rustix::time::{ClockId, clock_gettime};
@@ -39,7 +40,7 @@ const SYMLINK_HOPS_MAX: u32 = 40;
 /// Files that mark a directory which a shared folder leaves out: a virtual environment, Cargo's
 /// `target`, and that of `allhands dev`. Those are often far larger than the data, and keep
 /// changing.
-const UNSHARED_DIRECTORY_MARKS: [&str; 3] = ["pyvenv.cfg", ".rustc_info.json", "dev.lock"];
+pub const UNSHARED_DIRECTORY_MARKS: [&str; 3] = ["pyvenv.cfg", ".rustc_info.json", "dev.lock"];
 
 /// The name of the directories that keep the user's files which tasks have replaced.
 pub const ORIGINALS_DIRECTORY: &str = ".allhands-originals";
@@ -118,6 +119,14 @@ impl ScannedFile {
     /// The ctime, as the time since 1970.
     pub(crate) fn changed_at(&self) -> Duration {
         Duration::new(self.ctime.0.max(0) as u64, self.ctime.1 as u32)
+    }
+
+    /// The ctime, with nanoseconds that also depend on the inode. Two files that were written in one
+    /// tick of the clock then differ in it.
+    pub(crate) fn distinct_change_time(&self) -> FileTime {
+        let [a, b, c, d, ..] = digest(&(self.ctime, self.inode, self.fresh_hash));
+        let nanoseconds = u32::from_le_bytes([a, b, c, d]) % 1_000_000_000;
+        FileTime { seconds: self.ctime.0, nanoseconds }
     }
 
     pub const fn size_bytes(&self) -> u64 {

@@ -331,6 +331,20 @@ impl TaskHandler<'_> {
         true
     }
 
+    /// Looks up assigned tasks again, which have [checked](allhands_common::reads) their stored
+    /// results.
+    pub(super) fn return_to_cache_lookup(&mut self, id: BatchId, range: TaskRange) {
+        let Some(batch) = self.state.batches.get(&id) else { return };
+        let Some(active) = self.backlog.get_mut(&id) else { return };
+
+        active.assigned.remove(range);
+        for part in batch.unfinished(range).iter() {
+            active.awaiting_cache.insert(part);
+            self.single_flight.queued_lookups.push_back((id, part));
+        }
+        self.requeue(id);
+    }
+
     /// Handles the response to a lookup. Tasks in `hits` end with the cached result. The others are
     /// computed, unless their key has a computation in progress.
     pub(super) fn on_lookup_response(

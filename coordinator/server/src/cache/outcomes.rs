@@ -18,6 +18,7 @@ pub(super) struct HitsBuilder {
     current_segment: Option<(TaskRange, SegmentBuilder)>,
     finished_segments: Vec<(TaskRange, bytes::Bytes)>,
     pub(super) total_bytes: usize,
+    pub(super) unchecked: Vec<(u32, bytes::Bytes)>,
     pub(super) needed_blobs: Vec<(u32, Vec<BlobId>)>,
     pub(super) held_blobs: Vec<Blob>,
 }
@@ -55,11 +56,22 @@ impl HitsBuilder {
         keys: Vec<Option<CacheKey>>,
     ) -> LookupResult {
         self.finish_segment();
-        let Self { hits, finished_segments: outcomes, needed_blobs, held_blobs, .. } = self;
+        let Self { hits, finished_segments: outcomes, unchecked, needed_blobs, held_blobs, .. } =
+            self;
         // `keys` has one item for each task that was looked up.
         let until = range.start + keys.len() as u32;
         let remaining = TaskRange::new(until, range.end);
         let range = TaskRange::new(range.start, until);
-        LookupResult { batch, range, remaining, keys, hits, outcomes, needed_blobs, held_blobs }
+        LookupResult {
+            batch,
+            range,
+            remaining,
+            keys,
+            hits,
+            outcomes,
+            unchecked,
+            needed_blobs,
+            held_blobs,
+        }
     }
 }

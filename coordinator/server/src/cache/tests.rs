@@ -103,7 +103,15 @@ fn look_up(
     let range = TaskRange::new(10, 10 + numbers.len() as u32);
     let arguments = vec![arguments(numbers)];
     let owner = owner.to_owned();
-    cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
+    cache.send(Request::LookUp {
+        checked: Checked::default(),
+        batch,
+        range,
+        arguments,
+        owner,
+        caching,
+        now_ms,
+    });
     let response = next(cache);
     assert_eq!((response.batch, response.range), (batch, range));
     assert!(response.keys.iter().all(Option::is_some));
@@ -189,7 +197,15 @@ fn large_lookup_is_answered_in_parts() {
         let batch = BATCH;
         let owner = "ann".to_owned();
         let caching = caching("f");
-        cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
+        cache.send(Request::LookUp {
+            checked: Checked::default(),
+            batch,
+            range,
+            arguments,
+            owner,
+            caching,
+            now_ms: 0,
+        });
         let response = next(&mut cache);
         assert_eq!(response.range, TaskRange::new(range.start, response.remaining.start));
         assert_eq!(response.keys.len(), response.range.len() as usize);
@@ -211,7 +227,15 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     let range = TaskRange::new(10, 14);
     let owner = "ann".to_owned();
     let caching = caching("f");
-    cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
+    cache.send(Request::LookUp {
+        checked: Checked::default(),
+        batch,
+        range,
+        arguments,
+        owner,
+        caching,
+        now_ms: 0,
+    });
     let response = next(&mut cache);
     let found: Vec<_> =
         response.outcomes.iter().map(|(range, _)| (range.start, range.end)).collect();
@@ -321,7 +345,15 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     let arguments = vec![arguments(&[1, 2, 3])];
     let owner = "ann".to_owned();
     let caching = caching("f");
-    cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
+    cache.send(Request::LookUp {
+        checked: Checked::default(),
+        batch,
+        range,
+        arguments,
+        owner,
+        caching,
+        now_ms: 0,
+    });
     let response = next(&mut cache);
     let needs = [(10, vec![BlobId([2; 32])]), (12, vec![BlobId([3; 32])])];
     assert_eq!((response.hits.len(), response.needed_blobs), (2, needs.to_vec()));

@@ -15,6 +15,7 @@ use allhands_common::wire::worker::{Order, ToWorker};
 use allhands_scheduler::{Action, Command, OutcomeLocation, OutcomeSegment};
 use bytes::Bytes;
 
+use crate::cache::ORDER_RECORD_BYTES_MAX;
 use crate::cache::wall_clock_ms;
 use crate::shell::Shell;
 use crate::shell::proposals::{OversizedCommand, Urgency};
@@ -280,19 +281,27 @@ impl Shell {
     }
 
     /// Fills an order with the bytes of the segments that it refers to.
-    fn attach_segment_bytes(&self, order: &mut Order) {
+    fn attach_segment_bytes(&mut self, order: &mut Order) {
         match order {
             Order::Run(run) => {
+                let mut first = run.range.start;
+                let mut room_bytes = ORDER_RECORD_BYTES_MAX;
                 for (segment, rows) in self.argument_rows(run.batch, run.range) {
                     match self.read_segment_slice(segment, rows) {
-                        Ok(bytes) => run.segments.push(bytes.into()),
+                        Ok(bytes) => {
+                            let checks = &mut self.cache.checks;
+                            let bytes = checks.attach(run.batch, first, bytes, &mut room_bytes);
+                            run.segments.push(bytes.into());
+                        }
                         Err(error) => {
                             tracing::error!(%segment, error, "cannot read task arguments");
                             // An invalid segment makes the worker refuse the range.
                             run.segments.push(Bytes::new().into());
                         }
                     }
+                    first += rows.len();
                 }
+
                 let batch = self.state.batches.get(&run.batch);
                 let job = batch.and_then(|batch| self.state.job_of(batch));
                 let owner = job.map(|job| job.owner.as_str());

@@ -8,8 +8,9 @@ use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, SegmentId, TaskId, WorkerId};
 use allhands_common::options::CacheStep;
-use allhands_common::policy::Policy;
+use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::reads::Reads;
 use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, STORED, Segment, SegmentBuilder};
 use allhands_common::wire::client::{FromClient, ToClient};
@@ -18,7 +19,9 @@ use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::proposals::Urgency;
-use crate::cache::{LookupResult, Owner, Request, Responder, Rows, ServiceEvent, wall_clock_ms};
+use crate::cache::{
+    Checked, LookupResult, Owner, Request, Responder, Rows, ServiceEvent, wall_clock_ms,
+};
 use crate::extent::Extent;
 use crate::shell::Shell;
 
@@ -42,6 +45,15 @@ pub(crate) struct FinishedTasks<'a> {
     pub(crate) extent: Option<Extent>,
     pub(crate) task_us: u32,
     pub(crate) finished_at_ms: u64,
+}
+
+/// The results with a record that the tasks of a batch may get at once.
+fn checked_in_advance(spec: &BatchSpec) -> Checked {
+    Checked {
+        by_caller: spec.cache_step().is_some(),
+        variables: spec.options.inputs.variables_digest,
+        ..Checked::default()
+    }
 }
 
 impl Shell {
@@ -72,6 +84,7 @@ impl Shell {
         // Do not peek for a call that reserves its key on a miss. If the result were evicted before
         // the commit, the caller would hold a reservation without knowing it.
         let spec = spec.filter(|spec| spec.cache_step() != Some(CacheStep::Reserve));
+        let checked = spec.map(|spec| checked_in_advance(spec)).unwrap_or_default();
         let caching = spec.and_then(|spec| spec.policy.caching.clone());
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
         let Ok(segment) = Segment::parse(segment.bytes.clone()) else { return };
@@ -96,6 +109,7 @@ impl Shell {
             arguments,
             owner,
             caching,
+            checked,
             now_ms,
             client,
             all_hits,
@@ -137,8 +151,21 @@ impl Shell {
             self.read_rows(argument.segment, argument.tasks.start, tasks)
         });
         let arguments = arguments.collect();
+
+        let checked = Checked {
+            records: self.cache.checks.passed(batch, range),
+            ..batch_state.map(|it| checked_in_advance(&it.spec)).unwrap_or_default()
+        };
         let now_ms = wall_clock_ms();
-        self.cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
+        self.cache.send(Request::LookUp {
+            batch,
+            range,
+            arguments,
+            owner,
+            caching,
+            checked,
+            now_ms,
+        });
     }
 
     /// The owner and the cache settings of a batch, if it is cached.
@@ -165,9 +192,10 @@ impl Shell {
             batch,
             range,
             remaining,
-            keys,
+            mut keys,
             mut hits,
             outcomes,
+            unchecked,
             needed_blobs,
             held_blobs,
         } = response;
@@ -180,9 +208,17 @@ impl Shell {
         {
             hits.remove(TaskRange::new(*index, *index + 1));
         }
+
+        self.cache.checks.remove(batch, range);
         if self.state.batches.contains_key(&batch) {
             self.cache.hold_for_batch(batch, held_blobs);
+            for (index, record) in unchecked {
+                // Each call needs its own check, so waiting for an equal call would gain nothing.
+                keys[(index - range.start) as usize] = None;
+                self.cache.checks.add(batch, index, record);
+            }
         }
+
         for (tasks, segment) in outcomes {
             for part in hits.intersection(tasks) {
                 let rows = TaskRange::new(part.start - tasks.start, part.end - tasks.start);
@@ -362,8 +398,17 @@ impl Shell {
         let (segment, row) = outcome().ok_or(true)?;
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings).ok_or(true)?;
+        let reads = Reads::of_row(&segment, row);
         let mut timeout_ms = None;
         match tag {
+            // The other tasks may see other files. They get this result from the cache, once they
+            // have checked it.
+            DONE | STORED
+                if reads.is_some() && required_blobs(tag, &strings[..arity]).is_some() =>
+            {
+                return Err(true);
+            }
+            _ if reads.is_some_and(|reads| reads.variables.is_none()) => return Err(false),
             DONE | STORED if required_blobs(tag, &strings[..arity]).is_some() => {}
             FAILED => {}
             ERROR => match codec::decode::<Failed>(strings[0]).map(|failed| failed.cause) {

@@ -15,6 +15,7 @@ use allhands_calls::outbox::{Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::renewal::is_failed_fetch;
 use allhands_calls::promise::signal::Signal;
+use allhands_calls::reads;
 use allhands_calls::writer::CallSegment;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::codec;
@@ -182,6 +183,8 @@ impl ChildCalls {
     /// Handles a segment of outcomes, or the reason why a batch will have no more.
     fn receive(&self, given: &OutcomeReply) {
         let Ok(outcomes) = Segment::parse(given.outcome.bytes.clone()) else { return };
+        reads::include_outcomes(&outcomes);
+
         let mut state = self.state();
         let State { parts, open_batches, .. } = &mut *state;
         let batch = given.awaited.task.batch;

@@ -13,6 +13,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
 use allhands_common::outputs::append_provenance;
+use allhands_common::reads::Reads;
 use allhands_common::result_refs::{RESULT_REFS_MAX, ResultRefs};
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, STORED,
@@ -112,6 +113,23 @@ impl Functions {
             panics::catch(|| callable.format_arguments(codec, &strings[..arity], stand_ins)).ok()
         };
         Some(format!("{label}{}", (bytes <= bytes_max).then(text)??))
+    }
+
+    /// The strings in the `arguments` of a task with this `tag`, which may be names of files.
+    pub(super) fn argument_texts(&self, tag: u16, codec: u8, arguments: &[&[u8]]) -> Vec<Vec<u8>> {
+        let (function, stand_ins) = split_argument_tag(tag);
+        let callable = self.callables.get(usize::from(function)).and_then(Option::as_ref);
+        let Some(((callable, _), codec)) = callable.zip(Codec::from_byte(codec)) else {
+            return Vec::new();
+        };
+
+        let mut texts = Vec::new();
+        for (position, argument) in arguments.iter().enumerate() {
+            if u16::from(stand_ins) & 1 << position == 0 {
+                callable.collect_texts(codec, argument, &mut texts);
+            }
+        }
+        texts
     }
 
     /// Applies the batch's repeat condition, if it has one, to a task's result.
@@ -420,6 +438,20 @@ pub(super) fn add_outputs(
     if let Some(own) = own {
         own.as_outputs().append_to(array_refs);
     }
+}
+
+/// Adds what a task has read to the `array_refs` of its outcome, before any output files.
+#[cold]
+pub(super) fn add_reads(identity: AttemptIdentity, reads: Reads<'_>, array_refs: &mut Vec<u8>) {
+    if array_refs.is_empty() {
+        // Encoding plain numbers cannot fail.
+        _ = write_result_refs(identity, Vec::new(), array_refs);
+    }
+
+    let file_bytes =
+        ResultRefs::decode_with_outputs(array_refs).map_or(0, |(_, files)| files.len());
+    let at = array_refs.len() - file_bytes;
+    array_refs.splice(at..at, reads.encode());
 }
 
 /// Stores a large result with the worker and replaces it with a reference.

@@ -1,6 +1,7 @@
 //! A load is a range of tasks given to an executor. [`running`] has the loop in which a lane runs
 //! one.
 
+mod recording;
 mod running;
 
 use std::io;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use allhands_calls::arrays::mapping::{self, Mapping};
+use allhands_calls::reads;
 use allhands_common::codec;
 use allhands_common::execution::{ArgumentRecipe, Awaited, OutcomeReply, StandIn};
 use allhands_common::failure::{Cause, Failed};
@@ -97,6 +98,8 @@ impl InputOutcomes {
             ),
         };
         let segment = self.find(task).ok_or_else(damaged)?;
+        reads::include_outcomes(&segment);
+
         let (tag, string) = segment.tag_and_value(0).ok_or_else(damaged)?;
         let codec = Codec::from_byte(segment.codec());
         if tag == ERROR {

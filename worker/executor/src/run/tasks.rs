@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
+use allhands_common::options::Inputs;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::log_filter::FilterQuestion;
@@ -62,7 +63,7 @@ pub(super) struct CurrentTask {
 
 /// A reference to a running task, for any thread that acts for it.
 #[derive(Clone)]
-pub(super) struct TaskHandle {
+pub(crate) struct TaskHandle {
     seat: Arc<Seat>,
     index_in_load: u32,
 }
@@ -219,19 +220,23 @@ pub fn inputs_digest() -> Option<[u8; 32]> {
 }
 
 impl TaskHandle {
+    pub(crate) fn inputs(&self) -> &Inputs {
+        &self.seat.active_load.load.options().inputs
+    }
+
     /// The task that this thread runs, or whose context it has entered.
     fn current_or_entered() -> Option<Self> {
         current().map(|current| current.handle()).or_else(|| ENTERED_TASK.with_borrow(Clone::clone))
     }
 
-    fn id(&self) -> StartedTaskRef {
+    pub(crate) fn id(&self) -> StartedTaskRef {
         let load_sequence = self.seat.active_load.load.sequence;
         StartedTaskRef { load_sequence, position: self.index_in_load }
     }
 
     /// Finds the task for which this thread acts: the task that it runs, the task whose context it
     /// has entered, or the only task that could have started it.
-    fn of_thread() -> Result<Self, TaskCallError> {
+    pub(crate) fn of_thread() -> Result<Self, TaskCallError> {
         if let Some(named) = Self::current_or_entered() {
             return Ok(named);
         }

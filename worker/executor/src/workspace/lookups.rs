@@ -5,14 +5,16 @@
 //! The [observer](allhands_os::observe) adds to a journal while a task runs. When the task has
 //! ended, its records become [lookups](allhands_calls::lookups) for the program.
 
-use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code_file};
+use allhands_calls::lookups::{
+    self, Kind, Lookup, SHELL_SEPARATORS, has_wildcard, is_code_file, possible_file_names,
+    split_pattern,
+};
 use allhands_common::id::BatchId;
 use allhands_common::options::process::{placement, surroundings};
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -28,12 +30,6 @@ use super::budget::LookupBudget;
 use super::{CACHE_DIRECTORIES, Layout};
 
 pub(super) const COMMAND_STARTED: &str = "a task has started a command";
-
-/// The most words of one command argument that are treated as file names.
-const ARGUMENT_WORDS_MAX: usize = 100;
-
-/// The bytes that end a file name in the code of a shell.
-const SHELL_SEPARATORS: &[u8] = b" \t\n'\"=<>|;&";
 
 /// The tag of a journal record about a file that was missing.
 const FILE_MISSING: u8 = 1;
@@ -51,10 +47,6 @@ const VARIABLE_MISSING: u8 = 7;
 const EXISTENCE_CHECKED: u8 = 8;
 const WRITE_FAILED: u8 = 9;
 const WRITTEN_IN_PLACE: u8 = 10;
-
-thread_local! {
-    static IGNORE_NEXT_LISTING: Cell<bool> = const { Cell::new(false) };
-}
 
 /// Where the files at and below a path come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -258,7 +250,7 @@ impl LookupRecorder {
                 // Writes inside the workspace are found by `strays` and `outputs`.
                 (place.owner == PathOwner::Worker).then(|| add(FILE_WRITTEN, place));
             }),
-            Call::Lists(directory) if !IGNORE_NEXT_LISTING.take() && is_data(directory) => {
+            Call::Lists(directory) if is_data(directory) => {
                 check(directory, FILE_MISSING);
                 self.record_search(layout, directory, b"*");
             }
@@ -414,27 +406,6 @@ impl ResolvedPath<'_> {
     fn shadows_program_file(self) -> bool {
         self.is_in_program_dir && self.owner == PathOwner::Worker
     }
-}
-
-/// Makes this thread's next directory listing go unrecorded. An interpreter calls this if the
-/// listing is part of an import.
-pub fn skip_listing() {
-    IGNORE_NEXT_LISTING.set(true);
-}
-
-/// Splits a glob pattern before the first path component that has a wildcard.
-fn split_pattern(pattern: &[u8]) -> (&[u8], &[u8]) {
-    let names = pattern.split_inclusive(|byte| *byte == b'/');
-    pattern.split_at(names.take_while(|name| !has_wildcard(name)).map(<[u8]>::len).sum())
-}
-
-/// The parts of a command's argument that may be names of files.
-fn possible_file_names<'a>(
-    argument: &'a [u8],
-    separators: &'a [u8],
-) -> impl Iterator<Item = &'a [u8]> {
-    let words = argument.split(|byte| separators.contains(byte)).take(ARGUMENT_WORDS_MAX);
-    [argument].into_iter().chain(words).filter(|it| (1..256).contains(&it.len()) && it[0] != b'-')
 }
 
 /// Whether the program's file for this path is on the worker, but was moved to a different path.

@@ -12,19 +12,18 @@ use std::time::{Duration, Instant};
 use allhands_calls::error::Error;
 use allhands_calls::outputs::directories::poll_removal_count;
 use allhands_calls::outputs::edits::SharedFolder;
-use allhands_common::caching::RUN_PREFIX;
 use allhands_common::limit::CLIENT_LEASE_MS;
-use allhands_common::net::host_port::run_logs_directory;
+use allhands_common::net::host_port::{cache_directory, run_logs_directory};
 use allhands_common::net::random;
 use allhands_common::options::surroundings::{FolderEpoch, HomePath};
-use allhands_common::options::{BatchOptions, Surroundings};
+use allhands_common::options::{BatchOptions, Inputs, Surroundings};
 use allhands_common::path::PathBytes;
 use allhands_common::policy::BatchSpec;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_originals::finish_interrupted_in;
 use allhands_os::proc;
 use allhands_os::sync::{Mutex, MutexGuard};
-use allhands_store::folder::inventory::Inventory;
+use allhands_store::digests;
 use allhands_store::folder::runs::{self, RunLog};
 use allhands_store::folder::{
     Check, Contents, Entry, FolderId, Roots, Tracker, split_tree_id, tree_id,
@@ -34,7 +33,6 @@ use allhands_variables::ALLHANDS_CACHE;
 
 use super::late_files::LateFileWarning;
 use crate::notice::notice;
-use crate::program::SCRIPT;
 use crate::progress::Progress;
 use crate::{checkpoints, driver};
 
@@ -43,6 +41,9 @@ const FOLDERS_MAX: usize = 256;
 
 /// How many of the most recently used folders are watched for changes.
 const WATCHED_FOLDERS_MAX: usize = 4;
+
+/// The most named paths that a batch lists. In place of more, it lists their directories.
+pub(super) const NAMED_PATHS_MAX: usize = 64;
 
 /// The most paths that tasks also find in their worker's home.
 const HOME_PATHS_MAX: usize = 64;
@@ -207,7 +208,27 @@ impl NamedPaths {
         Ok(())
     }
 
-    /// A digest of the paths and contents of the files that tasks read. Blocks while it reads them.
+    /// What tasks are told of the paths, to record what they read.
+    pub fn inputs(&self) -> Inputs {
+        let named = self.files.iter().chain(&self.shared);
+        let mut named: SortedSet<_> = named.filter_map(|path| path::absolute(path).ok()).collect();
+        while named.len() > NAMED_PATHS_MAX {
+            named = named.iter().map(|path| path.parent().unwrap_or(path).to_owned()).collect();
+        }
+
+        let outputs = resolved(&self.writable()).unwrap_or_default();
+        let outputs_digest = (!outputs.is_empty()).then(|| {
+            let paths = outputs.iter().map(|path| path.as_os_str().as_encoded_bytes());
+            let hash = blake3::hash(&paths.collect::<Vec<_>>().join(&0));
+            std::array::from_fn(|at| hash.as_bytes()[at])
+        });
+
+        let named_paths = named.iter().map(PathBytes::new).collect();
+        Inputs { named_paths, outputs_digest, ..Inputs::default() }
+    }
+
+    /// A digest of the paths and contents of the files that tasks read, as the keys of releases up to
+    /// 0.1.5 have it. Blocks while it reads them.
     ///
     /// # Errors
     /// A file or directory cannot be read.
@@ -215,22 +236,23 @@ impl NamedPaths {
         Ok(self.contents(check).map_err(to_error)?.digest)
     }
 
-    /// Lists the files of the run `name`. Their digest is like [`Self::digest`], but without what
-    /// its earlier starts have written, and without changes to an interpreter's shared `script`.
-    /// The log must be kept until the run ends.
+    /// Begins the log of the run `name`, if its tasks can change the files that they read. Its digest
+    /// is like [`Self::digest`], but without what earlier starts have written, and without changes to
+    /// an interpreter's shared `script`. The log must be kept until the run ends.
     ///
     /// # Errors
     /// A file or directory cannot be read.
-    pub fn begin_run(
+    pub(super) fn begin_run(
         &self,
         name: &str,
         script: Option<&Path>,
         is_remote: bool,
-    ) -> Result<(Inventory, Option<RunLog>), Error> {
-        let contents = self.contents(Check::Walk).map_err(to_error)?;
-        if self.writable().is_empty() {
-            return Ok((Inventory::new(contents, None), None));
+    ) -> Result<Option<RunLog>, Error> {
+        if !self.has_inputs() || self.writable().is_empty() {
+            return Ok(None);
         }
+
+        let contents = self.contents(Check::Walk).map_err(to_error)?;
         self.allow_stored_outputs();
         let roots = self.roots(&resolved(&self.writable())?).map_err(to_error)?;
         let lease = Duration::from_millis(if is_remote { CLIENT_LEASE_MS } else { 0 });
@@ -254,11 +276,11 @@ impl NamedPaths {
                 first.display()
             ));
         }
-        let mut log = log.ok();
-        Ok((Inventory::new(contents, log.as_mut()), log))
+        Ok(log.ok())
     }
 
     fn contents(&self, check: Check) -> io::Result<Arc<Contents>> {
+        digests::remember_in(cache_directory);
         let folder = Folder::for_roots(Roots { outputs: Vec::new(), ..self.roots(&[])? })?;
         let mut tracker = folder.tracker();
         let _progress = folder.first_scan_progress();
@@ -333,9 +355,7 @@ impl SharedVersion {
 
         let shared = SortedSet::from_iter(PathBytes::to_paths(shared));
         let (folder, version) = version_of(&spec.options)?;
-        // The keys of Rust's calls and of named runs cover the folder.
-        let caching = spec.policy.caching.as_ref().filter(|_| SCRIPT.get().is_some());
-        let may_be_stale = caching.is_some_and(|it| !it.namespace.starts_with(RUN_PREFIX));
+        let may_be_stale = spec.policy.caching.is_some();
         Some(Self { folder, version, shared, may_be_stale })
     }
 

@@ -110,12 +110,25 @@ impl AttemptHandler<'_> {
             return self.task_handler().return_to_pending(origin.batch, range);
         }
 
-        let retries = self.choose_retries(batch_state, origin, &outcomes);
+        let mut retries = self.choose_retries(batch_state, origin, &outcomes);
         if retries.is_empty() {
             return propose_finish(origin, range, outcomes.segment.bytes().clone(), info, out);
         }
 
         propose_finish_between(origin, &outcomes, &retries, info, out);
+
+        // A cached task has no rounds. It has checked its stored result, which it may now get.
+        if batch_state.spec.policy.caching.is_some() {
+            let mut checked = RangeSet::new();
+            for retry in retries.extract_if(.., |it| matches!(it.reason, RetryReason::NextRound)) {
+                checked.insert(TaskRange::new(retry.index, retry.index + 1));
+            }
+            for part in checked.iter() {
+                self.discard_outcomes(origin, part);
+                self.task_handler().return_to_cache_lookup(origin.batch, part);
+            }
+        }
+
         for retry in retries {
             self.retry_task(batch_state, origin, retry, out);
         }

@@ -81,6 +81,7 @@ fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         is_rerun: _,
         first_run: _,
         is_driver: _,
+        inputs: _,
         surroundings: _,
         isolation: _,
         affinity: _,

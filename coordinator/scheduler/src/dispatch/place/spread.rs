@@ -100,6 +100,7 @@ fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         is_rerun: _,
         first_run: _,
         is_driver: _,
+        inputs: _,
         affinity,
         surroundings: _,
         isolation: _,

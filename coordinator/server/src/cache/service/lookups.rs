@@ -9,7 +9,9 @@ use allhands_common::blob::BlobRef;
 use allhands_common::caching::{CacheKey, CacheResponse, CachedResult, Caching};
 use allhands_common::id::BatchId;
 use allhands_common::range::TaskRange;
+use allhands_common::reads::Reads;
 use allhands_common::wire::client::ToClient;
+use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{Service, task_keys};
@@ -17,7 +19,7 @@ use crate::cache::entry::{self, Outcome, ResultHeader, hour_of};
 use crate::cache::large_results::PendingResult;
 use crate::cache::outcomes::HitsBuilder;
 use crate::cache::table::Reader;
-use crate::cache::{Owner, Responder, Rows, ServiceEvent, is_young_enough};
+use crate::cache::{Checked, Owner, Responder, Rows, ServiceEvent, is_young_enough};
 
 /// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they
 /// are in the log.
@@ -32,6 +34,7 @@ pub(super) struct Query<'a> {
     pub(super) arguments: &'a [Rows],
     pub(super) owner: &'a str,
     pub(super) caching: &'a Caching,
+    pub(super) checked: &'a Checked,
     pub(super) now_ms: u64,
 }
 
@@ -112,7 +115,7 @@ impl Service {
         query: Query<'_>,
         allow_blobs: bool,
     ) -> (Vec<Option<CacheKey>>, HitsBuilder) {
-        let Query { range, arguments, owner, caching, now_ms, .. } = query;
+        let Query { range, arguments, owner, caching, checked, now_ms, .. } = query;
         let id = self.register_function(owner, caching);
         let table = self.table();
         let reader = table.as_ref().and_then(|table| table.read().ok());
@@ -139,6 +142,14 @@ impl Service {
             let result = self.find(reader.as_ref(), &pending, &key, &mut buffer);
             let result = result
                 .filter(|(head, _)| !caching.refresh && is_young_enough(caching, head, now_ms));
+
+            let reads = result.and_then(|(_, outcome)| Reads::of_outcome(outcome.blob_refs));
+            if let Some(reads) = reads.filter(|reads| !checked.covers(index, *reads)) {
+                found.total_bytes += reads.record.len();
+                found.unchecked.push((index, Bytes::copy_from_slice(reads.record)));
+                continue;
+            }
+
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
             let is_there = needs.is_some_and(|needs| {
                 needs.is_empty()

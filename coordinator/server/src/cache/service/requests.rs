@@ -18,16 +18,40 @@ use crate::cache::{Request, statistics};
 impl Service {
     pub(super) fn handle(&mut self, request: Request) {
         match request {
-            Request::LookUp { batch, range, arguments, owner, caching, now_ms } => {
+            Request::LookUp { batch, range, arguments, owner, caching, checked, now_ms } => {
                 let arguments = arguments.as_slice();
-                let query =
-                    Query { batch, range, arguments, owner: &owner, caching: &caching, now_ms };
+                let query = Query {
+                    batch,
+                    range,
+                    arguments,
+                    owner: &owner,
+                    caching: &caching,
+                    checked: &checked,
+                    now_ms,
+                };
                 self.serve_lookup(query);
             }
-            Request::Peek { batch, range, arguments, owner, caching, now_ms, client, all_hits } => {
+            Request::Peek {
+                batch,
+                range,
+                arguments,
+                owner,
+                caching,
+                checked,
+                now_ms,
+                client,
+                all_hits,
+            } => {
                 let arguments = &[arguments];
-                let query =
-                    Query { batch, range, arguments, owner: &owner, caching: &caching, now_ms };
+                let query = Query {
+                    batch,
+                    range,
+                    arguments,
+                    owner: &owner,
+                    caching: &caching,
+                    checked: &checked,
+                    now_ms,
+                };
                 self.serve_peek(query, &client, &all_hits);
             }
             Request::Find { owner, keys, now_ms, responder } => {

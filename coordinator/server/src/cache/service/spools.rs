@@ -56,7 +56,8 @@ impl Service {
             let whose = Owner::from_name(&owner);
             self.flush_and_evict();
             let reader = table.read().ok();
-            spool.for_each_result(&mut |SpooledResult { key, codec, value, ended_at_ms }| {
+            spool.for_each_result(&mut |result| {
+                let SpooledResult { key, codec, value, result_refs, ended_at_ms } = result;
                 let key = whose.table_key(&key);
                 let written = reader.as_ref().and_then(|reader| reader.header(&key));
                 if written.is_none_or(|head| head.computed_at_ms < ended_at_ms) {
@@ -66,7 +67,7 @@ impl Service {
                         last_used_hour: hour_of(ended_at_ms),
                         task_us: 0,
                     };
-                    let outcome = Outcome { tag: DONE, codec, value, blob_refs: &[] };
+                    let outcome = Outcome { tag: DONE, codec, value, blob_refs: result_refs };
                     self.buffer_result(key, Some(entry::encode(&key, &head, outcome)));
                 }
             });

@@ -7,6 +7,8 @@ use std::time::Instant;
 use allhands_calls::context;
 use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::failure::Cause;
+use allhands_common::reads::Reads;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{ARITY_MAX, DONE, FORWARDED, RUN_AGAIN, Segment, is_value};
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
@@ -32,10 +34,10 @@ const FORMATTED_ARGUMENT_BYTES_MAX: usize = 16 << 10;
 const LARGE_LOAD_TASKS_MIN: u32 = 256;
 
 /// Where a task's outcome is encoded. A lane uses the same memory for all its tasks.
-struct OutcomeBuffers<'a> {
-    payload: &'a mut Vec<u8>,
+pub(super) struct OutcomeBuffers<'a> {
+    pub(super) payload: &'a mut Vec<u8>,
     /// References to the arrays in the outcome.
-    array_refs: &'a mut Vec<u8>,
+    pub(super) array_refs: &'a mut Vec<u8>,
 }
 
 /// The circumstances in which a task ends in a workspace.
@@ -119,6 +121,8 @@ impl Load {
         let workspace = workspace::current();
         let with_outputs = workspace.filter(|workspace| workspace.has_outputs());
 
+        let is_recorded = self.options().inputs.are_recorded;
+
         let mut at = 0;
         let mut array_refs = Vec::new();
         let mut reports_starts = self.batch.records_history;
@@ -141,6 +145,10 @@ impl Load {
                 workspace.begin_task(self.first_run(index), sources, &self.options().surroundings);
             }
 
+            if is_recorded {
+                self.begin_recording(current);
+            }
+
             // Preparing counts as a part of the task, so that its failure has an outcome to be told
             // in. The next task then tries again.
             let obstacle = if is_prepared { None } else { self.prepare(current, executor) };
@@ -151,6 +159,12 @@ impl Load {
             let buffers = &mut OutcomeBuffers { payload: out, array_refs: &mut array_refs };
             let mut ended = match obstacle {
                 Some(cause) => self.fail_unstarted(*cause, buffers),
+                None if is_recorded
+                    && let Some(ended) =
+                        self.check_stored_result(current, (segment, row), buffers, executor) =>
+                {
+                    ended
+                }
                 None => {
                     reports_starts = reports_starts
                         && self.report_task_start(current.id(), segment, row, executor);
@@ -160,6 +174,8 @@ impl Load {
                     }
                 }
             };
+
+            let record = if is_recorded { self.end_recording(current, ended.tag) } else { None };
 
             // Ending a task in the workspace costs system calls, so short tasks that have touched
             // nothing share one such end.
@@ -172,6 +188,9 @@ impl Load {
                     let ending = Ending { workspace, disk, is_last };
                     self.end_task_in_workspace(ending, current, &mut ended, buffers, executor);
                 }
+            }
+            if let Some(record) = record {
+                call::add_reads(self.identity, record.as_reads(), buffers.array_refs);
             }
             if is_check_due {
                 self.exit_if_subprocess_killed(executor);
@@ -214,7 +233,11 @@ impl Load {
 
     /// Fails a task whose function was never called, and which so may run again in any case.
     #[cold]
-    fn fail_unstarted(&self, cause: Cause, buffers: &mut OutcomeBuffers<'_>) -> Completion {
+    pub(super) fn fail_unstarted(
+        &self,
+        cause: Cause,
+        buffers: &mut OutcomeBuffers<'_>,
+    ) -> Completion {
         let failed = call::fail(self.identity, cause, buffers.payload, buffers.array_refs);
         call::mark_unstarted(buffers.payload);
         failed
@@ -389,7 +412,8 @@ impl Load {
     ) {
         let Some(spool) = &self.batch.spool else { return };
         let task = current.id();
-        let is_plain = ended.tag == DONE && ended.executions.is_empty() && array_refs.is_empty();
+        let is_plain =
+            ended.tag == DONE && ended.executions.is_empty() && has_at_most_reads(array_refs);
         // Do not spool after the worker has died or the task was cancelled, because the result may
         // then be partial.
         if watch::is_worker_alive()
@@ -398,7 +422,7 @@ impl Load {
             && let Some(key) = self.cache_key(task.position)
         {
             // If spooling fails, the result is still reported to the worker.
-            _ = spool.lock().append(&key, codec, value);
+            _ = spool.lock().append(&key, codec, value, array_refs);
         }
     }
 
@@ -452,10 +476,16 @@ impl Load {
         let current = future.enter(lane);
         if let Some(mut ended) = future.resume(&current, &mut out, &mut array_refs) {
             let buffers = &mut OutcomeBuffers { payload: &mut out, array_refs: &mut array_refs };
+            let is_recorded = self.options().inputs.are_recorded;
+            let record = if is_recorded { self.end_recording(&current, ended.tag) } else { None };
             if let Some(workspace) = workspace::current() {
                 let ending = Ending { workspace, disk: self.disk, is_last: true };
                 self.end_task_in_workspace(ending, &current, &mut ended, buffers, executor);
             }
+            if let Some(record) = record {
+                call::add_reads(self.identity, record.as_reads(), buffers.array_refs);
+            }
+
             self.exit_if_subprocess_killed(executor);
             current.end(executor);
             self.report_late_outcome(&current, codec, ended, buffers, executor);
@@ -465,4 +495,12 @@ impl Load {
         context::clear();
         current.lane()
     }
+}
+
+/// Whether the second string of an outcome refers to no array, and has no output file.
+fn has_at_most_reads(array_refs: &[u8]) -> bool {
+    let has_only_reads = |(refs, trailer): (ResultRefs, &[u8])| {
+        refs.referenced_data.is_empty() && Reads::split_off(trailer).1.is_empty()
+    };
+    array_refs.is_empty() || ResultRefs::decode_with_outputs(array_refs).is_ok_and(has_only_reads)
 }

@@ -123,7 +123,14 @@ fn submit_for(
 
     let options = &mut called.spec.options;
     let has_own_initializer = options.surroundings.initializer.is_some();
+    let has_own_variables = !options.surroundings.variables.is_empty();
     options.inherit(load.options());
+    if has_own_variables || options.surroundings.python.process.initializer_digest.is_some() {
+        options.inputs.variables_digest = None;
+    }
+    if let Some(caching) = &mut called.spec.policy.caching {
+        caching.refresh |= options.inputs.are_uncheckable && options.cache_step.is_none();
+    }
     if initializer::is_running() && !has_own_initializer {
         options.surroundings.initializer = None;
     }
