@@ -95,7 +95,7 @@ fn ignored_arguments_do_not_affect_the_cache_key() {
     assert_ne!(one, key(&rate::delayed("EUR", 8, false)));
     assert_ne!(one, key(&rate::delayed("USD", 7, false)));
     let settings = caching(&rate::delayed("EUR", 7, true));
-    assert_eq!((settings.version.as_str(), settings.namespace.as_str()), ("2", "fx"));
+    assert_eq!((settings.version.as_str(), settings.namespace.as_str()), ("v2", "fx"));
     assert_eq!(settings.max_age_ms, Some(3_600_000));
 }
 
@@ -230,7 +230,7 @@ fn each_version_of_a_function_has_its_own_cache_keys() {
         "a different result type should change the key"
     );
     assert_ne!(coded, key(&leaning_by_number::same::delayed(1)));
-    assert!(caching(&leaning_by_number::same::delayed(1)).version.starts_with("1+"));
+    assert!(caching(&leaning_by_number::same::delayed(1)).version.starts_with("v1+"));
 }
 
 #[test]
@@ -262,8 +262,8 @@ fn numbered(x: u64, numbers: &[f64]) -> f64 {
 fn cache_keys_match_golden_values() {
     let keys = [key(&rate::delayed("EUR", 7, true)), key(&numbered::delayed(3, [0.5, 1.5]))];
     let expected = [
-        "175125579e3a8dbf18df5d3197f9fd3496f67e8b130194798b1990f158af4351",
-        "5836522d55f9848dc0e1b8593e213c337ed90d23b01c25139855914429023f72",
+        "b889b991e6b551ae48ca5cb1450e5c0a5b0bf3f771bcb5166aebdce8eb8a44c5",
+        "1b296ad441b7502cb7c8fe64d02ebc8d50d8b85b9650a1392d318491a8ff65e3",
     ];
     assert_eq!(keys.map(|key| key.to_string()), expected);
 }
@@ -272,7 +272,7 @@ fn cache_keys_match_golden_values() {
 #[test]
 fn cache_key_is_computed_as_documented() {
     let mut function = blake3::Hasher::new_derive_key("allhands 2026 cached function");
-    for text in ["fx", "keys::rate", "2", ""] {
+    for text in ["fx", "keys::rate", "v2", ""] {
         function.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
     }
     let shape = Digest(0).bytes(b"visit_f64").bytes(b"");

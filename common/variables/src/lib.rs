@@ -54,7 +54,7 @@ table! {
         /// Default: the program prints it
         ALLHANDS_ECHO,
         /// `0` [turns off the observer](files.md#turning-the-observer-off) that tells which files
-        /// and variables tasks miss on a cluster
+        /// and variables calls read or miss
         ///
         /// Default: it is on
         ALLHANDS_OBSERVE,

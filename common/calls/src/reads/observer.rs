@@ -17,7 +17,7 @@ use allhands_common::net::host_port::cache_directory;
 use allhands_common::path::PathBytes;
 use allhands_os::file_system;
 use allhands_os::journal::Journal;
-use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
+use allhands_os::observe::{self, Call, PATH_BYTES_MAX, unobserved};
 use allhands_store::digests::Version;
 use allhands_store::scratch::is_scratch_name;
 use rustix::fs::FileType;
@@ -138,7 +138,7 @@ pub(super) fn start(is_interpreter: bool) -> bool {
 /// Declares that `directories` have no files of the user's, unless those are in the working
 /// directory.
 pub fn ignore_directories(directories: Vec<PathBuf>) {
-    let with_real = |path: PathBuf| path.canonicalize().into_iter().chain([path]);
+    let with_real = |path: PathBuf| unobserved(|| path.canonicalize()).into_iter().chain([path]);
     let directories = directories.into_iter().flat_map(with_real);
     let ignored = directories.filter(|it| it.is_absolute() && it.parent().is_some());
 
