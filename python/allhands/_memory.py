@@ -12,7 +12,7 @@ from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, over
 
 from allhands import _folders, _native, _reads
 from allhands._caching import _cache, _notices
-from allhands._caching._entry import Entry
+from allhands._caching._entry import Entry, settle_uploads
 from allhands._errors import ClusterError
 from allhands._submit import _coroutines, _session, _warnings
 from allhands._units import seconds, size_in_bytes
@@ -460,7 +460,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         with closing(call.entry) as entry:
             while other := entry.claim():
                 other.result()
-            if not refresh and (result := call.cached(entry.request("reserve"), explains=True)):
+            if not refresh and (result := call.cached(entry.find_or_reserve(), explains=True)):
                 return take(result)
             with call.computing() as recording:
                 begun = time.perf_counter()
@@ -565,7 +565,9 @@ class _CachedCall:
         for namespace, key in self._keyed.released.memory_keys(self._place, str(self._location)):
             yield _cache.Address(namespace, None, key)
 
-    def _validated(self, stored: Any, reference: MemorizedResult[Any], explains: bool) -> _Result | None:
+    def _validated(
+        self, stored: Any, reference: MemorizedResult[Any], explains: bool
+    ) -> _Result | None:
         value, metadata = stored[:2]
 
         # Releases up to 0.1.5 have recorded nothing.
@@ -852,7 +854,7 @@ def _evict(
     size: int | None = None,
     age_ms: int | None = None,
 ) -> None:
-    _session.session().uploads().clear()
+    settle_uploads()
     if _cache.is_usable():
         for name in {namespace.place().namespace, str(namespace)}:
             _native.reduce_cache(name, function, results, size, age_ms)

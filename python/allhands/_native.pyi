@@ -569,7 +569,6 @@ class Recording:
         """Return the record. `files` are the paths that a program has named."""
     def close(self) -> None: ...
 
-
 def follow_loader() -> None:
     """Start observing the file accesses of shared libraries loaded since the last call."""
 

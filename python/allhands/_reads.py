@@ -29,6 +29,9 @@ PATH_LENGTH_MAX = 1024
 
 _TYPES_WITHOUT_TEXTS = frozenset({type(None), bool, int, float, complex, bytes})
 
+#: A prefix may also be the user's project or home, so only these parts of it are Python's own.
+_INSTALLED_PARTS = "bin", "include", "lib", "lib64", "pyvenv.cfg"
+
 #: The modules whose import had begun before this process was observed.
 _unobserved_modules = frozenset(sys.modules)
 
@@ -39,8 +42,9 @@ _imports: set[object] = set()
 def start() -> None:
     packages = *site.getsitepackages(), site.getusersitepackages()
     others = (path for path in sys.path if str(path).endswith(("site-packages", "dist-packages")))
-    installation = [f"{prefix}/lib" for prefix in {sys.prefix, sys.base_prefix}]
-    _native.start_observing([*installation, *packages, *others, os.path.dirname(__file__)])
+    prefixes = {sys.prefix, sys.base_prefix}
+    installation = [f"{prefix}/{part}" for prefix in prefixes for part in _INSTALLED_PARTS]
+    ignore(*installation, *packages, *others, os.path.dirname(__file__), sys.pycache_prefix)
     os.register_at_fork(before=_native.prepare_fork)
 
     # Python drops the lock of a module when its import ends.
@@ -50,6 +54,11 @@ def start() -> None:
             _imports.add(name)
             weakref.finalize(lock, end_import, name, name).atexit = False
     _native.observe_imports(bool(_imports), _files_of(*_unobserved_modules))
+
+
+def ignore(*directories: str | None) -> None:
+    """Declare that these directories have no files of the user's."""
+    _native.start_observing([*filter(None, directories)])
 
 
 def begin_import(token: object) -> None:
@@ -71,7 +80,9 @@ def note_module(file: str) -> None:
 def _files_of(*names: str) -> list[str]:
     modules = (sys.modules.get(name) for name in names)
     files = (vars(one).get("__file__") for one in modules if type(one) is ModuleType)
-    return [os.path.normpath(one) for one in files if type(one) is str and "/lib/python3" not in one]
+    return [
+        os.path.normpath(one) for one in files if type(one) is str and "/lib/python3" not in one
+    ]
 
 
 def unobserved(function: Callable[P, T]) -> Callable[P, T]:

@@ -60,6 +60,10 @@ def test_cache_key_includes_the_values_that_a_function_captures(memory):
 
 @pytest.mark.gate
 def test_tasks_share_the_cache(memory):
+    # Other tests' modules read files at their import, which results would then depend on.
+    allhands.shutdown()
+    allhands.init(slots=2)
+
     run = memory.cache(lambda x: uuid4())
     assert set(Parallel()([delayed(run)(1)] * 6)) == {run(1)}
 

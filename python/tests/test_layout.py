@@ -80,7 +80,9 @@ def test_pickle_can_have_a_released_name_before_the_package_is_imported(program)
 
 
 def test_pickles_of_releases_load():
-    loaded = {name: pickle.loads(bytes.fromhex(one)) for name, one in as_released("pickles").items()}
+    loaded = {
+        name: pickle.loads(bytes.fromhex(one)) for name, one in as_released("pickles").items()
+    }
     assert loaded["view"] == b"abc"
     assert loaded["enum of the script"].name == "BUY"
     assert loaded["memoized"](3) == loaded["task"].func(2, 3) == 8

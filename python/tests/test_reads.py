@@ -10,6 +10,7 @@ import sys
 import textwrap
 
 import pytest
+from support import Laptop
 
 #: Calls `work` in each of the three ways, for each of `ITEMS`, and prints a line for each way.
 ALL_WAYS = """
@@ -156,7 +157,8 @@ def test_of_100_files_only_the_new_or_edited_one_is_computed(starts, share):
     "settings",
     [
         "import functools\n@functools.cache\ndef get(): return open('rate.txt').read()",
-        "KEPT = None\ndef get():\n global KEPT\n KEPT = KEPT or open('rate.txt').read()\n return KEPT",
+        "KEPT = None\ndef get():\n global KEPT\n"
+        " KEPT = KEPT or open('rate.txt').read()\n return KEPT",
         "import threading\nclass Odd:\n def __reduce__(self): raise TypeError\n"
         "def make():\n odd = Odd()\n Odd.rate = property(lambda _, r=open('rate.txt').read(): r)\n"
         " return odd\nODD = make()\ndef get(): return ODD.rate",
@@ -377,3 +379,18 @@ def test_workers_check_the_files_that_they_are_sent_or_lack(request, starts, pro
     starts.write(rate_txt="7")
     os.utime(project / "rate.txt", ns=(before.st_atime_ns, before.st_mtime_ns))
     assert start(ALLHANDS_FILES=".").startswith("7 ")
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("outputs", ["", "out"])
+def test_result_does_not_depend_on_where_a_worker_has_its_python(project, relocating, outputs):
+    script = """
+        import os, allhands
+        @allhands.Memory(namespace=os.getcwd()).cache
+        def work():
+            import sysconfig, wave, xml.dom.minidom
+            sysconfig.get_paths(), os.path.realpath(wave.__file__)
+            return os.urandom(4).hex()
+        assert allhands.Parallel(2)([allhands.delayed(work)()]) == [work()]
+    """
+    Laptop(project, relocating.directory).run(script, ALLHANDS_OUTPUTS=outputs)

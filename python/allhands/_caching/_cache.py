@@ -95,8 +95,12 @@ class Caching:
 
     def key_arguments(self, function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
         """Return the arguments that are part of the cache key, by parameter name."""
+        signature = _signature(function)
+        if not kwargs and not self._ignored and _takes_only(signature, len(args)):
+            return dict(zip(signature.parameters, args, strict=True))
+
         try:
-            bound = _signature(function).bind(*args, **kwargs)
+            bound = signature.bind(*args, **kwargs)
         except TypeError as error:
             fault = "Too many" if str(error).startswith("too many") else "Wrong"
             raise WrongCallError(f"{fault} arguments for {self.name}: {error}") from None
@@ -229,6 +233,12 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature:
         signature = parameters(function)
         _signatures[function] = signature, (function.__code__, function.__defaults__)
     return signature
+
+
+def _takes_only(signature: inspect.Signature, count: int) -> bool:
+    """Whether all parameters are given by `count` positional arguments, one each."""
+    parameters = signature.parameters.values()
+    return len(parameters) == count and all(one.kind < one.VAR_POSITIONAL for one in parameters)
 
 
 def is_usable() -> bool:

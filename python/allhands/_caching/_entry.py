@@ -28,12 +28,18 @@ LINGER_SECONDS = 0.5
 #: until a slot is free.
 UPLOAD_SECONDS = 2.0
 
+#: The program does not wait for the storing of a result that was quicker to compute than this.
+QUICK_SECONDS = 0.005
+
 results_of = functools.cache(_native.Results)
 
-#: The cache entries that a thread of this process is looking up or computing. Each has a future
-#: that completes when that thread is done.
-_claims: dict[str, Future[None]] = {}
+#: The cache entries that a thread of this process is looking up or computing. Each has the futures
+#: of the threads that wait for it.
+_claims: dict[str, list[Future[None]]] = {}
 os.register_at_fork(after_in_child=_claims.clear)
+
+#: The functions whose last call was a hit.
+_hitting: set[_native.Results] = set()
 
 
 class Entry:
@@ -47,7 +53,7 @@ class Entry:
         #: True if waiting for another caller would deadlock, as in a recursive call with the same
         #: key.
         self.must_not_wait = self._id in _nesting.computing.get()
-        self._claim: Future[None] | None = None
+        self._claim: list[Future[None]] | None = None
         self._reservation: _native.Execution | None = None
         self._uploads = {} if _session.in_task() else _session.session().uploads()
 
@@ -58,16 +64,32 @@ class Entry:
         """
         if self.must_not_wait:
             return None
-        own: Future[None] = Future()
-        own.set_running_or_notify_cancel()
-        claim = _claims.setdefault(self._id, own)
-        self._claim = own if claim is own else None
-        return None if claim is own else claim
+
+        own: list[Future[None]] = []
+        while (claim := _claims.setdefault(self._id, own)) is not own:
+            done: Future[None] = Future()
+            done.set_running_or_notify_cancel()
+            claim.append(done)
+
+            # A thread that has finished meanwhile may have missed the future.
+            if _claims.get(self._id) is claim:
+                return done
+
+        self._claim = own
+        return None
+
+    def find_or_reserve(self) -> _native.Execution:
+        """Like `request("reserve")`, but the leader can answer a likely hit without its log."""
+        if self._results in _hitting and not (_session.in_task() or _session.is_embedded()):
+            request = self.request("find")
+            if self.response(request):
+                return request
+        return self.request("reserve")
 
     def request(self, step: Literal["find", "reserve"]) -> _native.Execution:
         if self.must_not_wait or step == "find" or (self._results, self._key) in self._uploads:
-            return self._results.ask(_options(), "find", self._key)
-        self._reservation = self._results.ask(_options(), step, self._key)
+            return self._results.ask(_leader_options(), "find", self._key)
+        self._reservation = self._results.ask(_leader_options(), step, self._key)
         return self._reservation
 
     def response(self, request: _native.Execution) -> Parcel | None:
@@ -81,9 +103,13 @@ class Entry:
             return None
         if upload := self._uploads.get((self._results, self._key)):
             return upload[1]
-        if is_hit:
-            self._reservation = None
-        return parcel if is_hit else None
+        if not is_hit:
+            _hitting.discard(self._results)
+            return None
+
+        _hitting.add(self._results)
+        self._reservation = None
+        return parcel
 
     def find(self) -> Parcel | None:
         return self.response(self.request("find"))
@@ -130,16 +156,21 @@ class Entry:
             return False
 
         parcel = _run_report.pack(seconds, None) + data, arrays, executions
-        stored = self._results.store(_options(), self._key, parcel, seconds)
-        self._reservation = None
-        self._uploads.pop((self._results, self._key), None)
+        _settle(self._uploads.pop((self._results, self._key), None))
+        options = _worker_options() if arrays else _leader_options()
+        stored = self._results.store(options, self._key, parcel, seconds)
 
-        if not _wait(stored, UPLOAD_SECONDS if arrays and not _session.in_task() else None):
+        # Whoever needs a reserved result waits for it anyway.
+        is_quick = seconds < QUICK_SECONDS and self._reservation is not None
+        self._reservation = None
+        if _session.in_task():
+            _wait(stored, None)
+        elif (is_quick and not arrays) or not _wait(stored, UPLOAD_SECONDS if arrays else None):
             self._uploads[self._results, self._key] = stored, parcel
         return True
 
     def forget(self) -> None:
-        self._uploads.pop((self._results, self._key), None)
+        _settle(self._uploads.pop((self._results, self._key), None))
         self._results.forget(self._key)
 
     def close(self) -> None:
@@ -148,22 +179,43 @@ class Entry:
             if self._reservation is not None:
                 with suppress(ClusterError):
                     self._reservation.cancel()
-                    _wait(self._results.ask(_options(), "release", self._key), LINGER_SECONDS)
+                    release = self._results.ask(_leader_options(), "release", self._key)
+                    _wait(release, LINGER_SECONDS)
         finally:
             if self._claim is not None:
                 _claims.pop(self._id, None)
-                self._claim.set_result(None)
+                for waiting in self._claim:
+                    waiting.set_result(None)
 
 
-def _options() -> _native.Options:
-    """Return the scheduling options for requests to the cache.
+def settle_uploads() -> None:
+    """Call this before results are removed, so that none of this program's arrives afterwards."""
+    uploads = _session.session().uploads()
+    while uploads:
+        _settle(uploads.popitem()[1])
 
-    A large result is written to the cache by a helper task. These options give that task the same
-    surroundings as the program's other tasks, so it can reuse their executor processes.
+
+def _settle(upload: tuple[_native.Execution, Parcel] | None) -> None:
+    # A result with arrays may wait for a worker for ever.
+    if upload and not upload[1][1]:
+        with suppress(ClusterError, TaskError):
+            upload[0].wait(None)
+
+
+@functools.cache
+def _leader_options() -> _native.Options:
+    """The options of the steps that the leader completes without a worker."""
+    return _native.Options(_nesting.EXCLUSIVE)
+
+
+def _worker_options() -> _native.Options:
+    """The options of the task that writes a large result to the cache.
+
+    It has the same surroundings as the program's other tasks, so it can reuse their processes.
     """
     now = None if _session.in_task() else _session.session().call_environment()
     if now is None:
-        return _native.Options(_nesting.EXCLUSIVE)
+        return _leader_options()
     return _native.Options(now.at_start | now.surroundings | _nesting.EXCLUSIVE)
 
 

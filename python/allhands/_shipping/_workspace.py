@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from allhands import _native
+from allhands import _native, _reads
 from allhands._native import STARTUP
 from allhands._shipping._environment import is_conda
 
@@ -129,6 +129,7 @@ def _separate_bytecode(shared: str) -> None:
             if not os.path.exists(own + path):
                 os.makedirs(os.path.dirname(own + path), exist_ok=True)
                 os.symlink(shared + path, own + path)
+    _reads.ignore(own)
     sys.pycache_prefix = own
     os.environ["PYTHONPYCACHEPREFIX"] = own or ""
 

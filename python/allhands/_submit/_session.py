@@ -116,7 +116,7 @@ class Session:
                 _native.resize(self._slots)
 
     def uploads(self) -> dict[object, tuple[_native.Execution, Parcel]]:
-        """Return the large cached results that are still being uploaded to a worker."""
+        """Return the cached results that are still on their way to the cluster."""
         for key, (execution, _) in list(self._uploads.items()):
             if execution.done():
                 self._uploads.pop(key, None)
@@ -340,8 +340,8 @@ def _exit() -> None:
 
 def _end(leave: Callable[[], None]) -> None:
     global _session
-    if _session and slots_now():
-        for execution, _ in list(_session.uploads().values()):
+    for execution, (_, arrays, _) in list(_session.uploads().values() if _session else ()):
+        if not arrays or slots_now():
             with suppress(ClusterError):
                 execution.wait(UPLOAD_SECONDS_MAX)
     with _lock:

@@ -1,9 +1,10 @@
 """Reports the files and environment variables that this process looks for.
 
 The Rust extension observes this process's calls to the C library: to record what a call reads
-(`_reads.py`), and to warn of what tasks miss (`worker/executor/src/workspace/`). The hooks here add what only the interpreter knows, mainly
-whether a call comes from the user's code or from a library. They wrap single functions, because
-an audit hook would slow down unrelated code, such as each call of `id`.
+(`_reads.py`), and to warn of what tasks miss (`worker/executor/src/workspace/`). The hooks here add
+what only the interpreter knows, mainly whether a call comes from the user's code or from a library.
+They wrap single functions, because an audit hook would slow down unrelated code, such as each call
+of `id`.
 """
 
 import _imp

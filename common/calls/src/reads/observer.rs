@@ -37,7 +37,7 @@ static OWN_JOURNAL: AtomicUsize = AtomicUsize::new(0);
 static FIRST_JOURNAL: AtomicUsize = AtomicUsize::new(0);
 
 /// Lists of directories, each with whether it has files of the user's. The deepest one decides.
-static DIRECTORIES: [OnceLock<Vec<(PathBuf, bool)>>; 4] = [const { OnceLock::new() }; 4];
+static DIRECTORIES: [OnceLock<Vec<(PathBuf, bool)>>; 8] = [const { OnceLock::new() }; 8];
 
 static IS_INTERPRETER: AtomicBool = AtomicBool::new(false);
 static IS_IMPORTING: AtomicBool = AtomicBool::new(false);
@@ -164,6 +164,12 @@ pub(super) fn is_users(path: &Path) -> bool {
         .min_by_key(|(rest, is_own)| (rest.as_os_str().len(), !is_own))
         .unwrap_or_else(|| (path, !file_system::is_system_path(path)));
     is_own && !rest.iter().any(is_ignored_name)
+}
+
+/// Whether `directory` leads to one that has no files of the user's.
+pub(super) fn is_above_ignored(directory: &Path) -> bool {
+    let mut listed = DIRECTORIES.iter().map_while(OnceLock::get).flatten();
+    listed.any(|(it, is_own)| !is_own && it.starts_with(directory))
 }
 
 /// Whether files of this name come and go as programs run.

@@ -61,7 +61,7 @@ impl fmt::Display for Change {
 
 impl Change {
     fn of(subject: &Subject, state: &State, salt: Salt) -> Self {
-        let path = subject.path().map_or(Path::new(""), |path| path);
+        let path = subject.path().map_or_else(|| Path::new(""), |path| path);
         let path = if path == "" { Path::new(".") } else { path }.display();
 
         Self(match (subject, state) {

@@ -197,7 +197,11 @@ impl Recorder {
                         None,
                     );
                 }
-                self.add(Subject::File(path), fact, None);
+
+                // Libraries resolve the path of their installation, which differs between workers.
+                if fact.state != State::Directory || !observer::is_above_ignored(&path) {
+                    self.add(Subject::File(path), fact, None);
+                }
             }
             Use::Passed => {
                 self.add(Subject::File(path.clone()), fact, None);

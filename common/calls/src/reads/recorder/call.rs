@@ -277,9 +277,8 @@ impl SettledCall<'_> {
             Subject::File(path)
                 if fact.state == State::Missing && !call.appended.contains(path) =>
             {
-                if (call.has_started_command || call.has_called)
-                    && !subject.is_in(&fact.state, *SALT, now)
-                {
+                let has_helpers = call.has_started_command || call.has_called;
+                if has_helpers && !subject.is_in(&fact.state, *SALT, now) {
                     fact.state = subject.look(true, *SALT, now);
                     self.changed.push(subject.clone());
                 }
@@ -325,7 +324,7 @@ impl SettledCall<'_> {
             let state = subject.look(true, *SALT, self.circumstances);
             if state != State::Missing || named.len() <= MISSING_NAMES_MAX {
                 let was_absolute = !call.names.has_relative(path, &call.directory);
-                self.record.entry(subject).or_insert(Fact { was_absolute, ..state.into() });
+                self.record.entry(subject).or_insert_with(|| Fact { was_absolute, ..state.into() });
             }
         }
     }
