@@ -394,3 +394,20 @@ def test_result_does_not_depend_on_where_a_worker_has_its_python(project, reloca
         assert allhands.Parallel(2)([allhands.delayed(work)()]) == [work()]
     """
     Laptop(project, relocating.directory).run(script, ALLHANDS_OUTPUTS=outputs)
+
+
+@pytest.mark.gate
+def test_stored_result_never_removes_a_file_that_its_call_has_not_seen(project, dev):
+    script = """
+        import os, allhands
+        allhands.init(share=".")
+        def tidy():
+            if os.path.getsize("rows.txt") == 0:
+                os.remove("rows.txt")
+        allhands.task(tidy, cache=allhands.Cache(namespace=os.getcwd()))()
+        print(os.path.exists("rows.txt"))
+    """
+    laptop = Laptop(project, dev.directory)
+    for rows, stays in ("", False), ("", False), ("1", True):
+        laptop.write("rows.txt", rows)
+        assert laptop.run(script) == f"{stays}\n"

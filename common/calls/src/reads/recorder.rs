@@ -207,7 +207,7 @@ impl Recorder {
                 self.add(Subject::File(path.clone()), fact, None);
                 self.running().for_each(|call| _ = call.passed.insert(path.clone()));
             }
-            Use::Appended if self.sent_paths.iter().any(|sent| path.starts_with(sent)) => {
+            Use::Appended if self.is_sent(&path) => {
                 self.add(Subject::File(path.clone()), fact, None);
                 self.running().for_each(|call| _ = call.appended.insert(path.clone()));
             }
@@ -226,7 +226,8 @@ impl Recorder {
     }
 
     fn on_change(&mut self, how: Use, path: &PathBytes) {
-        self.running().for_each(|call| call.note_change(how, path));
+        let is_sent = self.is_sent(path);
+        self.running().for_each(|call| call.note_change(how, path, is_sent));
 
         // Looking whether a file is there before writing it is no read.
         let subject = Subject::File(path.clone());
@@ -272,6 +273,10 @@ impl Recorder {
         if !is_covered && !has_more {
             facts.insert(subject, fact);
         }
+    }
+
+    fn is_sent(&self, path: &PathBytes) -> bool {
+        self.sent_paths.iter().any(|sent| path.starts_with(sent))
     }
 
     fn running(&mut self) -> impl Iterator<Item = &mut OpenCall> {

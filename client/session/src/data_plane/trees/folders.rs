@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use allhands_calls::error::Error;
 use allhands_calls::outputs::directories::poll_removal_count;
 use allhands_calls::outputs::edits::SharedFolder;
+use allhands_common::caching::RUN_PREFIX;
 use allhands_common::limit::CLIENT_LEASE_MS;
 use allhands_common::net::host_port::{cache_directory, run_logs_directory};
 use allhands_common::net::random;
@@ -33,6 +34,7 @@ use allhands_variables::ALLHANDS_CACHE;
 
 use super::late_files::LateFileWarning;
 use crate::notice::notice;
+use crate::program::SCRIPT;
 use crate::progress::Progress;
 use crate::{checkpoints, driver};
 
@@ -355,7 +357,11 @@ impl SharedVersion {
 
         let shared = SortedSet::from_iter(PathBytes::to_paths(shared));
         let (folder, version) = version_of(&spec.options)?;
-        let may_be_stale = spec.policy.caching.is_some();
+
+        // A stored result is checked against the files that it removes, unless it is of a release up
+        // to 0.1.5. There, only the keys of Python's cached tasks have not covered the folder.
+        let caching = spec.policy.caching.as_ref().filter(|_| SCRIPT.get().is_some());
+        let may_be_stale = caching.is_some_and(|it| !it.namespace.starts_with(RUN_PREFIX));
         Some(Self { folder, version, shared, may_be_stale })
     }
 

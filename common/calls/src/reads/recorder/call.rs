@@ -138,7 +138,8 @@ impl OpenCall {
                 && path.ancestors().take_while(|it| !it.ends_with("..")).any(is_made)
     }
 
-    pub(super) fn note_change(&mut self, how: Use, path: &PathBytes) {
+    /// `is_sent`: the change is stored with the result, and each hit repeats it.
+    pub(super) fn note_change(&mut self, how: Use, path: &PathBytes, is_sent: bool) {
         match how {
             Use::MadeDirectory => _ = self.made_directories.insert(path.clone()),
             Use::Removed => _ = self.removed.insert(path.clone()),
@@ -153,6 +154,11 @@ impl OpenCall {
         if !is_read {
             self.facts.remove(&subject);
             self.facts.remove(&Subject::Link(path.clone()));
+
+            // A hit must not remove a file that has come since.
+            if how == Use::Removed && is_sent {
+                self.facts.insert(subject, State::Missing.into());
+            }
         }
     }
 
