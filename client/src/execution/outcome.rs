@@ -52,7 +52,7 @@ impl OutcomeBytes {
 }
 
 /// The prefix of the type name of an `Execution`.
-const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
+pub(crate) const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
 
 /// The timeout for fetching a resident value, which is held in the memory of two workers. It leaves
 /// time for both direct connections to fail, and then for a fetch through the leader.

@@ -31,6 +31,7 @@ use thiserror::Error;
 
 use crate::elf_image::{ElfImage, SegmentPermission};
 use crate::error::NotInExecutable;
+use crate::execution::outcome::EXECUTION_TYPE_PREFIX;
 use crate::function::predicate::{self, Predicate, RetryWhen};
 use crate::function::registry::{Task, state_of};
 use crate::function::{Args, BadArgument, CapturesNothing, Function, NoCapture, Ret};
@@ -261,6 +262,10 @@ impl Callable for Entry {
 impl promise::Function for Entry {
     fn result_type_name(&self) -> &'static str {
         Self::result_type_name(self)
+    }
+
+    fn may_forward(&self) -> bool {
+        self.result_type_name().contains(EXECUTION_TYPE_PREFIX)
     }
 }
 

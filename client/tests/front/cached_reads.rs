@@ -82,12 +82,13 @@ impl Project {
 fn result_is_computed_again_only_if_what_it_has_read_has_changed() {
     let mut project = Project::new();
     type Change = fn(&mut Project);
-    let cases: [(&str, &str, Change); 7] = [
+    let cases: [(&str, &str, Change); 8] = [
         ("file", "`file` has appeared", |it| it.write("file", "1")),
         ("lazy", "`settings` has appeared", |it| it.write("settings", "1")),
         ("listing", "the names in `folder` have changed", |it| it.write("folder/new", "")),
         ("size", "`sized` has appeared", |it| it.write("sized", "123")),
         ("inner", "`nested` has appeared", |it| it.write("nested", "1")),
+        ("forward", "`forwarded` has appeared", |it| it.write("forwarded", "1")),
         ("variable", "the variable READING_MODE has changed", |it| it.mode = "fast".into()),
         ("flag", "the command line has changed", |it| it.flag = "--fast".into()),
     ];
@@ -100,6 +101,10 @@ fn result_is_computed_again_only_if_what_it_has_read_has_changed() {
 
     // No call has read what has changed after it.
     project.expect(&cases.map(|(call, ..)| call).join(" "), 0, "");
+
+    project.expect("chain", 1, "");
+    project.write("forwarded", "2");
+    project.expect("chain", 1, "");
 
     let names: Vec<_> = (0..100).map(|day| format!("folder/{day}.csv")).collect();
     names.iter().for_each(|name| project.write(name, "old"));

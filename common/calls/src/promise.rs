@@ -68,6 +68,9 @@ pub trait OutcomeSource: fmt::Debug + Send + Sync {
 pub trait Function: Any + fmt::Debug + Send + Sync {
     /// The name of the function's return type, for error messages.
     fn result_type_name(&self) -> &'static str;
+
+    /// Whether the function's result may be another task's execution.
+    fn may_forward(&self) -> bool;
 }
 
 /// A call that was not sent, because this process found its result in the cache.

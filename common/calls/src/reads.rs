@@ -202,6 +202,12 @@ pub fn finish(id: CallId, circumstances: Circumstances<'_>) -> Option<EncodedRec
     })
 }
 
+/// Ends a call that may depend on reads which are not known. Its result is never used again.
+pub fn finish_incomplete(id: CallId) -> EncodedRecord {
+    close(id);
+    record::of_unobserved_call()
+}
+
 fn close(id: CallId) -> Option<recorder::EndedCall> {
     let mut recorder = recorder()?;
     let ended = unobserved(|| recorder.end(id))?;

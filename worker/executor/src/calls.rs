@@ -17,6 +17,7 @@ use allhands_calls::caller::{Caller, Carrier};
 use allhands_calls::inbox::Inbox;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{Function, Promise, PromiseParams};
+use allhands_calls::reads;
 use allhands_calls::submission::Submission;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;
@@ -69,6 +70,10 @@ impl Caller for WorkerCaller {
         }
         let promise = promise_of(batch, call.function);
         prefetch::record(&promise);
+
+        if reads::is_recording() && call.function.is_some_and(Function::may_forward) {
+            tasks::watch_forwarder(&promise)?;
+        }
         Ok(promise)
     }
 }

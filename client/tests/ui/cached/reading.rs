@@ -19,6 +19,19 @@ fn inner() -> String {
     read("nested")
 }
 
+#[allhands::task]
+fn echo(text: String) -> String {
+    text
+}
+
+#[allhands::task]
+fn forward(steps: u32) -> Execution<String> {
+    match steps {
+        0 => echo::submit(read("forwarded")).unwrap(),
+        _ => forward::submit(steps - 1).unwrap().flatten(),
+    }
+}
+
 fn plain(what: &str) -> String {
     let found = match what {
         "lazy" => SETTINGS.clone(),
@@ -27,6 +40,8 @@ fn plain(what: &str) -> String {
         "variable" => env::var("READING_MODE").unwrap_or_default(),
         "flag" => env::args().nth(1).unwrap_or_default(),
         "inner" => inner::call().unwrap(),
+        "forward" => forward::submit(0).unwrap().flatten().result().unwrap(),
+        "chain" => forward::submit(2).unwrap().flatten().result().unwrap(),
         path => read(path),
     };
     format!("{found}{UNIT}")

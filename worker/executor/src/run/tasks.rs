@@ -37,8 +37,8 @@ use super::threads::Executor;
 use super::waiters::{OnOutcome, OnTaskEnd, WaitId, WaiterId, WakeFn};
 
 pub use crate::call_batch::CallBatch;
-pub(crate) use calls::record_request;
-pub(super) use calls::{TaskCalls, has_only_submitted};
+pub(super) use calls::{TaskCalls, has_only_submitted, has_unseen_forwarder};
+pub(crate) use calls::{record_request, watch_forwarder};
 pub use calls::{requeue_unfinished, submit, take_calls_to_check};
 pub(crate) use waits::yielding;
 pub use waits::{block, block_while};

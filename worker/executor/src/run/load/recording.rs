@@ -119,6 +119,10 @@ impl Load {
             return None;
         }
 
+        if tasks::has_unseen_forwarder() {
+            return Some(reads::finish_incomplete(id));
+        }
+
         // Hashing its files does not count against the task's time.
         tasks::stop_timeout();
         reads::finish(id, self.circumstances())

@@ -4,8 +4,10 @@
 //! A task with too many unfinished calls waits for some to end before it makes another.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use allhands_calls::promise::Promise;
 use allhands_calls::writer::CallSegment;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::hash_map::HashMap;
@@ -13,7 +15,7 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::wire::executor::{FromExecutor, SubmittedBatch};
 
-use super::{TaskCallError, with_task};
+use super::{TaskCallError, watch_all, with_task};
 use crate::call_batch::CallBatch;
 use crate::run::seats::TaskGuard;
 use crate::{initializer, workspace};
@@ -42,6 +44,8 @@ pub(in crate::run) struct TaskCalls {
     to_recheck: VecDeque<BatchId>,
     /// Whether the task has asked for any outcome.
     has_requested_outcome: bool,
+    /// If the task is recorded: its single calls that may return an execution.
+    forwarders: Vec<Arc<Promise>>,
 }
 
 impl TaskCalls {
@@ -85,6 +89,20 @@ pub(in crate::run) fn has_only_submitted() -> bool {
     let is_unread = |calls: &TaskCalls| !calls.is_empty() && !calls.has_requested_outcome;
     !HAS_ANONYMOUS_REQUEST.load(Ordering::Relaxed)
         && with_task(|guard| is_unread(&guard.state.calls)).unwrap_or(false)
+}
+
+/// Asks for the outcome of a call that may return an execution. Only that has the record of what the
+/// call has read, and whoever follows the execution passes over it.
+pub(crate) fn watch_forwarder(promise: &Arc<Promise>) -> Result<(), TaskCallError> {
+    promise.request();
+    with_task(|guard| guard.state.calls.forwarders.push(Arc::clone(promise)))?;
+    watch_all(vec![promise.awaited()])
+}
+
+/// Whether this thread's task lacks the record of a [forwarder](watch_forwarder).
+pub(in crate::run) fn has_unseen_forwarder() -> bool {
+    let forwarders = with_task(|guard| std::mem::take(&mut guard.state.calls.forwarders));
+    forwarders.is_ok_and(|all| all.iter().any(|promise| promise.settled().is_none()))
 }
 
 impl From<TaskCallError> for BatchEnd {
