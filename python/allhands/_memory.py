@@ -516,7 +516,7 @@ class _CachedCall:
         self._location = location
         self._place = location.place()
         self._keyed = _cache.KeyedCall(caching, (memorized.func, args, kwargs), *self._place)
-        self._arguments = args, kwargs
+        self._call = memorized.func, args, kwargs
         self._group = _group_of(memorized.func)
 
         self.entry = caching.entry(self._keyed.address)
@@ -538,7 +538,10 @@ class _CachedCall:
     @contextmanager
     def computing(self) -> Iterator[_native.Recording]:
         """Run the function in this block, and record what it reads."""
-        texts = _reads.texts_in(*self._arguments)
+        from allhands._caching._constants import new_words
+
+        function, args, kwargs = self._call
+        texts = _reads.begin_function(args, kwargs, new_words(function))
         with self.entry.computing(), self._keyed.computing():
             recording = _native.Recording(self._group, texts, self._keyed.open_files)
             with closing(recording):

@@ -531,8 +531,17 @@ def skip_listing(skips: bool) -> None:
 def start_observing(installation: list[str]) -> None:
     """Begin to record reads. `installation` has the directories of Python and its packages."""
 
-def observe_imports(is_importing: bool, modules: list[str]) -> None:
-    """Tell whether an import is running, and the files of the modules that are new."""
+def observe_imports(is_importing: bool, is_library: bool) -> None:
+    """Tell whether an import is running, and whether any is of an installed module."""
+
+def note_modules(files: list[str]) -> None:
+    """Declare that these files count as code."""
+
+def note_constants(texts: list[str]) -> None:
+    """Declare strings in the code of calls."""
+
+def set_seeking_code(is_seeking: bool) -> bool:
+    """Tell whether this thread looks for code, which is no read. Returns the earlier value."""
 
 def pause_observing(is_paused: bool) -> bool:
     """Pause or resume the observation of this thread. Returns whether it was paused."""

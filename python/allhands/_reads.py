@@ -6,13 +6,14 @@ it runs a call whose result is stored.
 
 import functools
 import importlib
+import linecache
 import os
 import site
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from itertools import islice
+from itertools import accumulate, islice
 from types import ModuleType
 from typing import Any, ParamSpec, TypeVar
 
@@ -35,8 +36,15 @@ _INSTALLED_PARTS = "bin", "include", "lib", "lib64", "pyvenv.cfg"
 #: The modules whose import had begun before this process was observed.
 _unobserved_modules = frozenset(sys.modules)
 
-#: The imports that are running, including those that have led to the import of allhands.
-_imports: set[object] = set()
+#: The names of the running imports, including those that have led to the import of allhands.
+_imports: dict[object, str] = {}
+
+#: The modules that were found outside the directories of `ignore`.
+_own_modules: set[str] = set()
+_ignored_directories: tuple[str, ...] = ()
+
+#: The import path, as it was when the latest recorded function began.
+_path_of_call: list[str] = []
 
 
 def start() -> None:
@@ -47,42 +55,115 @@ def start() -> None:
     ignore(*installation, *packages, *others, os.path.dirname(__file__), sys.pycache_prefix)
     os.register_at_fork(before=_native.prepare_fork)
 
-    # Python drops the lock of a module when its import ends.
     bootstrap: Any = vars(importlib)["_bootstrap"]
+    bootstrap._find_spec = _watching_search(bootstrap._find_spec)
+    linecache.updatecache = _watching_sources(linecache.updatecache)
+
+    for name in _unobserved_modules:
+        if type(module := sys.modules.get(name)) is ModuleType:
+            _note_found(name, vars(module).get("__file__"))
+
+    # Python drops the lock of a module when its import ends.
     for name, reference in list(getattr(bootstrap, "_module_locks", {}).items()):
         if lock := reference():
-            _imports.add(name)
-            weakref.finalize(lock, end_import, name, name).atexit = False
-    _native.observe_imports(bool(_imports), _files_of(*_unobserved_modules))
+            begin_import(name, name)
+            weakref.finalize(lock, end_import, name).atexit = False
 
 
 def ignore(*directories: str | None) -> None:
     """Declare that these directories have no files of the user's."""
+    global _ignored_directories
+    _ignored_directories += tuple(f"{one}/" for one in directories if one)
     _native.start_observing([*filter(None, directories)])
 
 
-def begin_import(token: object) -> None:
-    _imports.add(token)
-    if len(_imports) == 1:
-        _native.observe_imports(True, [])
+def begin_import(token: object, module: str) -> None:
+    _imports[token] = module
+    _report_imports()
 
 
-def end_import(token: object, module: str) -> None:
-    _imports.discard(token)
-    _native.observe_imports(bool(_imports), _files_of(module))
+def end_import(token: object) -> None:
+    _imports.pop(token, None)
+    _report_imports()
+
+
+def _report_imports() -> None:
+    running = [*_imports.values()]
+    _native.observe_imports(bool(running), not _own_modules.issuperset(running))
 
 
 def note_module(file: str) -> None:
     """Declare that `file` is code, although it was not imported."""
-    _native.observe_imports(bool(_imports), [os.path.normpath(file)])
+    _native.note_modules([os.path.normpath(file)])
 
 
-def _files_of(*names: str) -> list[str]:
-    modules = (sys.modules.get(name) for name in names)
-    files = (vars(one).get("__file__") for one in modules if type(one) is ModuleType)
-    return [
-        os.path.normpath(one) for one in files if type(one) is str and "/lib/python3" not in one
-    ]
+def _note_found(module: str, file: object) -> None:
+    if type(file) is str and not file.startswith(_ignored_directories):
+        _own_modules.add(module)
+        note_module(file)
+
+
+def _watching_search(find_spec: Any) -> Any:
+    @functools.wraps(find_spec)
+    def search(name: str, *args: Any, **kwargs: Any) -> Any:
+        was_seeking = _native.set_seeking_code(True)
+        try:
+            spec = find_spec(name, *args, **kwargs)
+        finally:
+            _native.set_seeking_code(was_seeking)
+
+        if getattr(spec, "has_location", False) and not _is_beyond_key(name, spec.origin):
+            _note_found(name, spec.origin)
+            _note_found(name, getattr(spec.loader, "path", None))
+            _report_imports()
+        return spec
+
+    return search
+
+
+def _is_beyond_key(module: str, file: str) -> bool:
+    """Whether the key of the running call may lack this module. Its source then counts as data."""
+    if not (_path_of_call and _native.is_recording()):
+        return False
+
+    # A key has all modules that a computed name may mean, but cannot list a namespace package.
+    packages = [*accumulate(module.split("."), "{}.{}".format)][:-1]
+    if any(getattr(sys.modules.get(one), "__file__", "") is None for one in packages):
+        return True
+
+    added = (one for one in sys.path if type(one) is str and one not in _path_of_call)
+    return file.startswith(tuple(f"{os.path.abspath(one)}/" for one in added))
+
+
+def _watching_sources(update: Any) -> Any:
+    """Tracebacks, warnings and `inspect` read a module's source through this function."""
+
+    @functools.wraps(update)
+    def read_lines(filename: Any, *args: Any, **kwargs: Any) -> Any:
+        was_seeking = _native.set_seeking_code(str(filename).endswith(".py"))
+        try:
+            return update(filename, *args, **kwargs)
+        finally:
+            _native.set_seeking_code(was_seeking)
+
+    return read_lines
+
+
+def begin_loading() -> None:
+    """Call this before a recorded task is unpickled. Its key has the modules that this imports."""
+    _path_of_call.clear()
+
+
+def begin_function(args: Any, kwargs: Any, words: Collection[str]) -> list[str]:
+    """Call this just before a recorded function. Returns the strings in its arguments.
+
+    `words` are those strings of its code that the recorder does not know yet.
+    """
+    _path_of_call[:] = sys.path
+    if words:
+        paths = (one for one in words if len(one) < PATH_LENGTH_MAX and one.isprintable())
+        _native.note_constants([*paths])
+    return _texts_in(args, kwargs)
 
 
 def unobserved(function: Callable[P, T]) -> Callable[P, T]:
@@ -99,7 +180,7 @@ def unobserved(function: Callable[P, T]) -> Callable[P, T]:
     return paused
 
 
-def texts_in(args: Any, kwargs: Any) -> list[str]:
+def _texts_in(args: Any, kwargs: Any) -> list[str]:
     """The strings and paths in the arguments of a call, which may name files."""
     if not kwargs and _TYPES_WITHOUT_TEXTS.issuperset(map(type, args)):
         return []

@@ -94,6 +94,13 @@ def main(loader: list[str]) -> None:
     _shutdown.mark_stopped()
 
 
+def _begin_recorded_function(function: object, args: Any, kwargs: Any) -> None:
+    # Other tasks have no need of the modules that compute keys.
+    from allhands._caching._constants import new_words
+
+    _native.name_task_arguments(_reads.begin_function(args, kwargs, new_words(function)))
+
+
 def _reduce_for_child(executor: int, value: Any) -> Any:
     """Pickle the script's functions and classes by value for a process that a task spawns.
 
@@ -164,12 +171,13 @@ class _Runner:
             if (duty := _native.task_duty()) == "rehearse":
                 return (b"", [], []), None
 
+            _reads.begin_loading()
             prelude = _load(self._load_function, parcels[0], parcels[1])
             args, kwargs = arguments or _load(unpack_arguments, pickled, prelude.definitions)
             retry_when = prelude.retry_when
             self._begin_task(prelude.ancestry)
             if duty:
-                _native.name_task_arguments(_reads.texts_in(args, kwargs))
+                _begin_recorded_function(prelude.function, args, kwargs)
 
             is_loaded = True
             begun = time.perf_counter()
@@ -188,7 +196,8 @@ class _Runner:
         """
         captured = _output.begin(self._is_exclusive)
         self._current_batch = None
-        duty = _native.task_duty()
+        if duty := _native.task_duty():
+            _reads.begin_loading()
         try:
             with self._load_lock:
                 if duty == "rehearse":
@@ -205,7 +214,7 @@ class _Runner:
             return _pack_exception(error, captured, None, True)
 
         if duty:
-            _native.name_task_arguments(_reads.texts_in(args, kwargs))
+            _begin_recorded_function(function, args, kwargs)
         if self._is_exclusive:
             self._current_batch = loaded
             if not row[3] and not duty and self._tasks_left < 0:

@@ -77,8 +77,8 @@ mod _native {
     #[pymodule_export]
     use crate::reads::{
         Recording, check_reads, is_of_login, is_recording, name_task_arguments, note_all_variables,
-        note_changed_variable, note_read_variable, observe_imports, pause_observing, prepare_fork,
-        skip_listing, start_observing, task_duty,
+        note_changed_variable, note_constants, note_modules, note_read_variable, observe_imports,
+        pause_observing, prepare_fork, set_seeking_code, skip_listing, start_observing, task_duty,
     };
     #[pymodule_export]
     use crate::run::{Part, Run};

@@ -19,12 +19,25 @@ pub(crate) fn start_observing(installation: Vec<PathBuf>) {
     reads::ignore_directories(installation);
 }
 
-/// `modules` has the files of those that were imported since the last call.
 #[pyfunction]
-pub(crate) fn observe_imports(is_importing: bool, modules: Vec<PathBuf>) {
+pub(crate) fn observe_imports(is_importing: bool, is_library: bool) {
     observe::observe_new_libraries();
-    reads::note_modules(modules);
-    reads::set_importing(is_importing);
+    reads::set_importing(is_importing, is_library);
+}
+
+#[pyfunction]
+pub(crate) fn note_modules(files: Vec<PathBuf>) {
+    reads::note_modules(files);
+}
+
+#[pyfunction]
+pub(crate) fn note_constants(texts: Vec<OsString>) {
+    reads::note_constants(into_bytes(texts));
+}
+
+#[pyfunction]
+pub(crate) fn set_seeking_code(is_seeking: bool) -> bool {
+    reads::set_seeking_code(is_seeking)
 }
 
 /// Returns whether this thread's observation was paused before.

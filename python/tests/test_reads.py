@@ -411,3 +411,120 @@ def test_stored_result_never_removes_a_file_that_its_call_has_not_seen(project, 
     for rows, stays in ("", False), ("", False), ("1", True):
         laptop.write("rows.txt", rows)
         assert laptop.run(script) == f"{stays}\n"
+
+
+CACHED_LOAD = "import functools\n@functools.cache\ndef load(path): return open(path).read()\n"
+
+
+@pytest.mark.parametrize(
+    ("script", "changed"),
+    [
+        (
+            CACHED_LOAD + "ITEMS = 'a.txt', 'b.txt'\ndef work(x): return load(x) and load('a.txt')",
+            "a",
+        ),
+        ("def work(x): return open('here.py').read()\nimport here", "here"),
+        ("def work(x): return __import__('importlib').import_module(f'space.m{x}').N", "space"),
+        ("def work(x):\n import sys\n sys.path.append('space')\n import m1\n return m1.N", "space"),
+        ("def work(x):\n import executing\n return executing.N", "here"),
+        ("def work(x):\n import starting\n return starting.TEXT", "a"),
+        ("def work(x): return os.popen('cat space/*.py').read()", "space"),
+        ("def work(x): return os.popen('grep -rh N space').read()", "space"),
+        ("def work(x): return os.popen('sh tool.sh').read()", "a"),
+        (
+            "import tempfile\ndef work(x):\n with tempfile.TemporaryDirectory() as own:\n"
+            "  os.symlink(os.path.abspath('a.txt'), f'{own}/a')\n  return open(f'{own}/a').read()",
+            "a",
+        ),
+    ],
+    ids=[
+        "baseline",
+        "source",
+        "name",
+        "path",
+        "exec",
+        "import",
+        "pattern",
+        "directory",
+        "script",
+        "link",
+    ],
+)
+def test_file_that_a_call_reaches_by_a_detour_counts(starts, script, changed):
+    starts.write(a_txt="5", b_txt="1", here_py="N=5", space__m1_py="N=5", tool_sh="cat a.txt")
+    starts.write(executing_py="exec(open('here.py').read())")
+    starts.write(starting_py="import os\nTEXT = os.popen('cat a.txt').read()")
+    starts.run("import allhands\n" + script.replace(".read()", ".read().strip()"))
+    if "sys.path" in script:
+        # The first start has changed its path before it got to the other ways.
+        starts.run()
+    assert starts.run() == [0] * 3
+
+    file = {"a": "a_txt", "here": "here_py", "space": "space__m1_py"}[changed]
+    starts.write(**{file: "77" if changed == "a" else "N=77"})
+    starts.run()
+    assert all(value.endswith("77") for value in starts.values())
+
+
+@pytest.mark.parametrize(
+    ("body", "name"),
+    [("os.popen('sh tool.sh').read().strip()", "RATE"), ("__import__('time').tzname[0]", "TZ")],
+)
+def test_variable_that_python_does_not_read_itself_counts(starts, body, name):
+    starts.write(tool_sh="echo ${RATE%0}")
+    starts.run(f"def work(x): return {body}", **{name: "ONE0"})
+    assert starts.run(**{name: "ONE0"}) == [0] * 3
+    assert (starts.run(**{name: "TWO0"}), starts.values()) == ([1] * 3, ["TWO"])
+
+
+def test_commit_that_is_only_in_the_log_of_a_database_counts(starts, project):
+    def commit(statement, end):
+        text = (
+            f"import os, sqlite3; c = sqlite3.connect('db'); c.executescript({statement!r}); {end}"
+        )
+        subprocess.run([sys.executable, "-c", text], cwd=project, check=True)
+
+    script = """
+        import contextlib, sqlite3
+        def work(x):
+            with contextlib.closing(sqlite3.connect("db")) as rows:
+                return len(rows.execute("select * from t").fetchall())
+    """
+    commit("pragma journal_mode=wal; create table t(a)", "c.close()")
+    assert (starts.run(script), starts.run()) == ([1] * 3, [0] * 3)
+
+    commit("insert into t values(1)", "os._exit(0)")
+    assert (starts.run(), starts.values()) == ([1] * 3, ["1"])
+
+
+@pytest.mark.gate
+def test_late_imports_tracebacks_and_logs_are_no_inputs(starts, cluster):
+    script = """
+        import allhands, logging.handlers
+        def work(x):
+            import dbm.dumb
+            try:
+                import nothere
+            except ImportError:
+                return len(__import__("traceback").format_exc()) > 0
+        log = logging.handlers.RotatingFileHandler("run.log", maxBytes=1 << 20)
+        note = allhands.Memory("cache").cache(lambda: logging.error("computes") or 1)
+        logging.root.addHandler(log)
+        note()
+        logging.root.removeHandler(log)
+    """
+    assert (starts.run(script), starts.run()) == ([1] * 3, [0] * 3)
+    assert (starts.project / "run.log").read_text() == "computes\n"
+
+
+def test_tasks_find_the_results_of_a_function_that_loads_lazily(program, project):
+    script = """
+        import functools, os, allhands
+        @functools.lru_cache
+        def rate(): return open("rate.txt").read()
+        @allhands.Memory("cache").cache
+        def work(x): return rate() + os.urandom(4).hex()
+        print(allhands.Parallel(2)(allhands.delayed(work)(x) for x in range(6)))
+    """
+    (project / "rate.txt").write_text("5")
+    assert program(script).stdout == program(script).stdout

@@ -44,6 +44,11 @@ impl Project {
         fs::write(self.folder.join(name), text).unwrap();
     }
 
+    fn link(&self, target: &str) {
+        _ = fs::remove_file(self.folder.join("current"));
+        std::os::unix::fs::symlink(target, self.folder.join("current")).unwrap();
+    }
+
     fn start(&self, way: &str, calls: &str) -> Start {
         let output = Command::new(self.compiler.out.path().join("reading"))
             .arg(&self.flag)
@@ -101,6 +106,27 @@ fn result_is_computed_again_only_if_what_it_has_read_has_changed() {
 
     // No call has read what has changed after it.
     project.expect(&cases.map(|(call, ..)| call).join(" "), 0, "");
+
+    for (name, text) in
+        [("locked", "1"), ("first/file", "1"), ("second/file", "2"), ("ensured/a", "")]
+    {
+        fs::create_dir_all(project.folder.join(name).parent().unwrap()).unwrap();
+        project.write(name, text);
+    }
+    project.link("first");
+    let detours: [(&str, Change); 5] = [
+        ("ensured", |it| it.write("ensured/b", "")),
+        ("locked", |it| it.write("locked", "2")),
+        ("resolved", |it| it.link("second")),
+        ("command", |it| it.write("first/file", "3")),
+        ("all", |it| it.mode = "slow".into()),
+    ];
+    for (call, change) in detours {
+        project.expect(call, 1, "");
+        change(&mut project);
+        project.expect(call, 1, "computed again");
+    }
+    project.expect("ensured locked resolved command", 0, "");
 
     project.expect("chain", 1, "");
     project.write("forwarded", "2");

@@ -113,6 +113,15 @@ pub fn is_code_file(path: &Path) -> bool {
 /// The paths in `directory` that match a glob pattern, except for code files. As in the shell, `*`
 /// leaves out hidden files.
 pub fn glob_matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
+    glob_matches_among(directory, pattern, |name| !is_code_file(name))
+}
+
+/// Like [`glob_matches`], but a wildcard matches the names for which `counts` holds.
+pub(crate) fn glob_matches_among(
+    directory: &Path,
+    pattern: &str,
+    counts: fn(&Path) -> bool,
+) -> impl Iterator<Item = PathBuf> {
     let parts: Vec<&str> = pattern.split('/').filter(|part| !part.is_empty()).collect();
     let mut to_visit = vec![(directory.to_owned(), 0)];
     let mut entries_left = VISITED_ENTRIES_MAX;
@@ -133,7 +142,7 @@ pub fn glob_matches(directory: &Path, pattern: &str) -> impl Iterator<Item = Pat
             let mut entries: Vec<_> =
                 entries.map(|it| (it.file_name(), it.file_type().ok())).collect();
             entries_left -= entries.len();
-            entries.retain(|(name, _)| name_matches(part, name) && !is_code_file(name.as_ref()));
+            entries.retain(|(name, _)| name_matches(part, name) && counts(name.as_ref()));
             entries.sort_by(|(one, _), (other, _)| other.cmp(one));
             let is_deep = part == "**";
             let is_last = done + 1 == parts.len();

@@ -2,14 +2,17 @@
 //!
 //! * `observer` journals what the C library is asked, and `recorder` sorts that into the `facts` of
 //!   each running call and of the process. `names` tells which files a call's arguments name.
+//!   `commands` and `databases` know what those two read.
 //! * `record` encodes the facts of a call, and checks them. `variables` and `trees` take the
 //!   present state of those two kinds, and `folding` keeps a record small. `own_changes` tells what
 //!   the calls of a named run have changed themselves.
 //!
-//! Nothing tells which thread works for which call. So a read counts for every call that is running,
+//! Any thread may work for any call. So a read counts for every call that is running,
 //! and for every later one, which may find the data in a lazy static. The exception is a file that
-//! only another call's arguments name.
+//! only another call's arguments name, unless the call's own thread has opened it.
 
+mod commands;
+mod databases;
 mod facts;
 mod folding;
 mod names;
@@ -36,11 +39,14 @@ use allhands_common::segment::Segment;
 use allhands_os::arguments::ArgumentWatch;
 use allhands_os::observe::{self, Call, unobserved};
 use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_os::variables::VariablesWatch;
 use allhands_store::digests;
 use allhands_store::tree::under_root;
 use allhands_variables::ALLHANDS_OBSERVE;
 
-pub use observer::{ignore_directories, note_all_variables, note_variable, note_variable_change};
+pub use observer::{
+    ignore_directories, note_all_variables, note_variable, note_variable_change, set_seeking_code,
+};
 pub use record::{Change, EncodedRecord};
 use recorder::Recorder;
 
@@ -57,7 +63,18 @@ struct Process {
     is_interpreter: bool,
     is_observed: bool,
     arguments: Option<ArgumentWatch>,
+    variables: Option<VariablesWatch>,
+    has_read_all_variables: AtomicBool,
     recorder: Mutex<Recorder>,
+}
+
+impl Process {
+    /// Whether a call or an earlier one has gone through all variables. An interpreter reports that.
+    fn has_read_all_variables(&self, has_started_command: bool) -> bool {
+        let was_read = self.variables.as_ref().is_none_or(VariablesWatch::take_was_read);
+        let is_new = !self.is_interpreter && was_read && !has_started_command;
+        self.has_read_all_variables.fetch_or(is_new, Ordering::Relaxed) || is_new
+    }
 }
 
 /// Identifies a running call within its process.
@@ -111,14 +128,24 @@ pub fn start(is_interpreter: bool) {
     PROCESS.get_or_init(|| {
         digests::remember_in(cache_directory);
         let may_observe = std::env::var_os(ALLHANDS_OBSERVE).is_none_or(|value| value != "0");
-
-        // An interpreter's keys have its command line.
-        let arguments = if is_interpreter { None } else { ArgumentWatch::start() };
-        let recorder = Mutex::new(Recorder::new());
         let is_observed = may_observe && observer::start(is_interpreter);
 
+        // This comes second, since `dlsym` reads the command line if it lacks a function. An
+        // interpreter's keys have its command line.
+        let arguments = if is_interpreter { None } else { ArgumentWatch::start() };
+        let variables = if is_interpreter { None } else { VariablesWatch::start() };
+        let has_read_all_variables = AtomicBool::new(false);
+        let recorder = Mutex::new(Recorder::new());
+
         observe::want_reads(!is_interpreter);
-        Process { is_interpreter, is_observed, arguments, recorder }
+        Process {
+            is_interpreter,
+            is_observed,
+            arguments,
+            variables,
+            has_read_all_variables,
+            recorder,
+        }
     });
 }
 
@@ -128,11 +155,11 @@ pub fn is_recording() -> bool {
     OPEN_CALLS.load(Ordering::Relaxed) > 0
 }
 
-/// Tells whether the interpreter is importing a module.
-pub fn set_importing(is_importing: bool) {
+/// Tells whether the interpreter is importing a module, and whether any of those is a library's.
+pub fn set_importing(is_importing: bool, is_library: bool) {
     // The lock keeps two threads from deciding at once whether reads are wanted.
     let Some(_recorder) = recorder() else { return };
-    observer::set_importing(is_importing);
+    observer::set_importing(is_importing, is_library);
     update_observation();
 }
 
@@ -140,6 +167,13 @@ pub fn set_importing(is_importing: bool) {
 pub fn note_modules(files: Vec<PathBuf>) {
     if let Some(mut recorder) = recorder() {
         recorder.add_modules(files);
+    }
+}
+
+/// Declares strings in the code of calls. A file that they name is not only an argument's.
+pub fn note_constants(texts: Vec<Vec<u8>>) {
+    if let Some(mut recorder) = recorder() {
+        unobserved(|| recorder.add_constants(texts));
     }
 }
 

@@ -66,7 +66,7 @@ pub fn is_enabled() -> bool {
 }
 
 fn current_variables() -> Variables {
-    std::env::vars_os().collect()
+    crate::variables::all().collect()
 }
 
 fn current_directory() -> DirectoryId {

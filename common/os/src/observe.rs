@@ -38,8 +38,11 @@ pub enum Call<'a> {
     Reads(&'a [u8]),
     /// The call has found this file, and has not changed it.
     Found(&'a [u8]),
-    /// The call opens this file so that it can be read. This comes with `Reads` or `Found`.
+    /// The call opens this file so that it can be read, or gives it another name. This follows a call
+    /// that tells of its existence.
     Opens(&'a [u8]),
+    /// The call makes a symbolic link to this path.
+    LinksTo(&'a [u8]),
     Writes(&'a [u8]),
     /// The call removes this file, or renames it. This follows `ChecksExistence`.
     Removes(&'a [u8]),
@@ -50,6 +53,12 @@ pub enum Call<'a> {
     },
     /// This precedes `Writes` if the file is opened for appending.
     Appends(&'a [u8]),
+    /// This precedes `Writes` if the file keeps its contents.
+    Edits(&'a [u8]),
+    /// The call follows all links in this path, and returns where they lead.
+    Resolves(&'a [u8]),
+    /// The command that is started next runs in this directory.
+    SetsCommandDirectory(&'a [u8]),
     /// The call could not write this path, for lack of its directory or of the permission.
     FailedToWrite(&'a [u8]),
     Lists(&'a [u8]),
@@ -97,7 +106,7 @@ enum Shape {
     QueryAt {
         path: usize,
     },
-    /// The function needs a file at its path.
+    /// The function needs a file at its path, and resolves that.
     Check,
     Remove,
     RemoveAt,
@@ -112,6 +121,9 @@ enum Shape {
     /// The file at the first path is linked to the second.
     Link,
     LinkAt,
+    /// A symbolic link to the first path is made at the second.
+    Symlink,
+    SymlinkAt,
     Rename,
     RenameAt {
         has_flags: bool,
@@ -124,6 +136,7 @@ enum Shape {
     Execute {
         arguments: usize,
     },
+    CommandDirectory,
     Shell,
     /// Like `Shell`, but it also waits for the command.
     System,
@@ -310,6 +323,8 @@ fn all_replacements() -> Vec<(Shape, Replacement)> {
         c"mkdirat" => Shape::MakeDirectoryAt,
         c"link" => Shape::Link,
         c"linkat" => Shape::LinkAt,
+        c"symlink" => Shape::Symlink,
+        c"symlinkat" => Shape::SymlinkAt,
         c"rename" => Shape::Rename,
         c"renameat" => Shape::RenameAt { has_flags: false },
         c"renameat2" => Shape::RenameAt { has_flags: true },
@@ -321,6 +336,8 @@ fn all_replacements() -> Vec<(Shape, Replacement)> {
         c"glob" c"glob64" => Shape::Search,
         c"execv" c"execve" c"execvp" c"execvpe" => Shape::Execute { arguments: 1 },
         c"posix_spawn" c"posix_spawnp" => Shape::Execute { arguments: 4 },
+        c"posix_spawn_file_actions_addchdir" c"posix_spawn_file_actions_addchdir_np"
+            => Shape::CommandDirectory,
         c"popen" => Shape::Shell,
         c"system" => Shape::System,
         c"write" c"writev" c"pwrite" c"pwrite64" c"pwritev" c"pwritev64" c"pwritev2" c"pwritev64v2"
@@ -556,6 +573,9 @@ unsafe fn report_call(
             if flags & O_APPEND != 0 {
                 observer(Call::Appends(path));
             }
+            if flags & (O_TRUNC | O_EXCL) == 0 {
+                observer(Call::Edits(path));
+            }
             observer(Call::Writes(path));
         }
     };
@@ -563,10 +583,22 @@ unsafe fn report_call(
         observer(Call::ChecksExistence(path));
         observer(Call::Removes(path));
     };
+    let link = |path: &[u8]| {
+        observer(Call::ChecksExistence(path));
+        observer(Call::Opens(path));
+    };
+    let rename = |path: &[u8]| {
+        link(path);
+        observer(Call::Removes(path));
+    };
     match shape {
         Shape::Query { path } => observer(Call::ChecksExistence(string(path)?)),
         Shape::QueryAt { path } => path_at(path, &|path| observer(Call::ChecksExistence(path)))?,
-        Shape::Check => observer(Call::ChecksExistence(string(0)?)),
+        Shape::Check => {
+            observer(Call::ChecksExistence(string(0)?));
+            observer(Call::Resolves(string(0)?));
+        }
+        Shape::CommandDirectory => observer(Call::SetsCommandDirectory(string(1)?)),
         Shape::Remove => remove(string(0)?),
         Shape::RemoveAt => path_at(1, &remove)?,
         Shape::Open => open(string(0)?, arguments[1] as c_int),
@@ -582,20 +614,25 @@ unsafe fn report_call(
         Shape::Create | Shape::MakeDirectory => observer(Call::Writes(string(0)?)),
         Shape::MakeDirectoryAt => path_at(1, &|path| observer(Call::Writes(path)))?,
         Shape::Link => {
-            observer(Call::ChecksExistence(string(0)?));
+            link(string(0)?);
             observer(Call::Writes(string(1)?));
         }
         Shape::Rename => {
-            remove(string(0)?);
+            rename(string(0)?);
             observer(Call::Writes(string(1)?));
         }
         Shape::LinkAt => {
-            path_at(1, &|path| observer(Call::ChecksExistence(path)));
+            path_at(1, &link);
             path_at(3, &|path| observer(Call::Writes(path)));
         }
         Shape::RenameAt { .. } => {
-            path_at(1, &remove);
+            path_at(1, &rename);
             path_at(3, &|path| observer(Call::Writes(path)));
+        }
+        Shape::Symlink => report_symlink(string(0)?, string(1)?, observer)?,
+        Shape::SymlinkAt => {
+            let target = string(0)?;
+            path_at(2, &|link| _ = report_symlink(target, link, observer))?;
         }
         Shape::Lock(_) => {
             let file = Some(arguments[0] as c_int).filter(|file| *file >= 0)?;
@@ -636,6 +673,20 @@ unsafe fn report_call(
         Shape::Variable => observer(Call::ReadsUnsetVariable(string(0)?)),
         Shape::Fallible(_) => {}
     }
+    Some(())
+}
+
+/// A relative `target` begins at the directory of the `link`.
+#[inline(never)]
+fn report_symlink(target: &[u8], link: &[u8], observer: &dyn Fn(Call<'_>)) -> Option<()> {
+    let slash = link.iter().rposition(|byte| *byte == b'/').filter(|_| !target.starts_with(b"/"));
+    let directory = slash.map_or(&[][..], |at| &link[..=at]);
+
+    let mut buffer = [0; PATH_BYTES_MAX];
+    let whole = buffer.get_mut(..directory.len() + target.len())?;
+    whole[..directory.len()].copy_from_slice(directory);
+    whole[directory.len()..].copy_from_slice(target);
+    observer(Call::LinksTo(whole));
     Some(())
 }
 

@@ -1,6 +1,8 @@
 //! Distinguishes the environment variables that a program has set itself from those that it has
 //! inherited. Only the former go to other machines, since the others may be secrets.
 
+mod watch;
+
 use std::collections::BTreeSet;
 use std::ffi::{CStr, OsStr, OsString};
 use std::ops::Range;
@@ -10,6 +12,7 @@ use std::sync::LazyLock;
 use allhands_variables::PREFIX;
 
 use crate::proc;
+pub use watch::VariablesWatch;
 
 /// The address range of the environment strings that this process inherited.
 static INHERITED_ADDRESSES: LazyLock<Range<usize>> =
@@ -70,7 +73,18 @@ fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
             string
         })
     };
-    (!next.is_null()).then(|| std::iter::from_fn(read))
+    (!next.is_null()).then(|| std::iter::from_fn(read).filter(|string| !watch::is_watched(*string)))
+}
+
+/// Like `std::env::vars_os`, but a [`VariablesWatch`] does not notice it.
+#[expect(unsafe_code, reason = "std reads all variables")]
+pub fn all() -> impl Iterator<Item = (OsString, OsString)> {
+    environ_entries().into_iter().flatten().filter_map(|string| {
+        // SAFETY: each entry is a C string, and the contract of `set_var` forbids concurrent changes.
+        let bytes = unsafe { CStr::from_ptr(string) }.to_bytes();
+        let (name, value) = bytes.split_at(bytes.iter().position(|byte| *byte == b'=')?);
+        Some((OsStr::from_bytes(name).into(), OsStr::from_bytes(&value[1..]).into()))
+    })
 }
 
 /// The addresses of the environment strings, for detecting changes cheaply. Copying the strings

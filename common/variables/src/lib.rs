@@ -126,6 +126,8 @@ table! {
         /// `PID:PATH`, the worker's process id and socket. It applies only to a process whose
         /// parent has that id.
         ALLHANDS_EXECUTOR,
+        /// Set in an executor, to tell whether its tasks go through all variables.
+        ALLHANDS_WATCH,
         /// The options of `python -m allhands`, for its `sitecustomize.py`.
         ALLHANDS_PYTHON_POOLS,
     }

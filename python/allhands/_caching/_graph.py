@@ -13,6 +13,7 @@ other parts by their labels, so the labels show what an edit has changed. Their 
 import functools
 import inspect
 import os
+import posix
 import sys
 from contextlib import suppress
 from types import FunctionType, ModuleType
@@ -40,6 +41,12 @@ from allhands._shipping import _module_settings
 
 _COMMAND_LINE_READERS = frozenset({"argv", "parse_args", "parse_known_args"})
 _VARIABLE_READERS = frozenset({"environ", "getenv"})
+
+#: For these names of `time` and `datetime`, the C library reads `TZ` unobserved.
+_ZONE_READERS = frozenset(
+    {"astimezone", "ctime", "fromtimestamp", "localtime", "mktime", "now", "strftime", "timestamp"}
+    | {"altzone", "asctime", "daylight", "timezone", "today", "tzname"}
+)
 
 _SINGLEDISPATCH_CODE = functools.singledispatch(int).__code__  # type: ignore[attr-defined]
 
@@ -94,6 +101,10 @@ class Graph:
             self.parts["input closure"] = digest_of(self.describe_input(captured, Role.CAPTURED))
 
         self.parts[label] = digest_of(self._function(function, has_closure=False))
+
+    def words(self) -> frozenset[str]:
+        """The identifiers and string constants of the code that was followed."""
+        return frozenset().union(*self._words)
 
     def is_empty(self) -> bool:
         return not (self._starts or self._words or self.pending)
@@ -330,12 +341,16 @@ class Graph:
 
     def _add_surroundings(self) -> None:
         """Add the command line if the code reads it, and the variables that it names."""
+        zone = posix.environ.get(b"TZ")
+        if zone and any(not _ZONE_READERS.isdisjoint(words) for words in self._words):
+            self.parts["input zone"] = digest_of(zone)
+
         if any(not _COMMAND_LINE_READERS.isdisjoint(words) for words in self._words):
             self.parts["input arguments"] = digest_of([*map(str, sys.argv[1:])])
 
         # Many variables differ at each login, so not all can count.
         if any(not _VARIABLE_READERS.isdisjoint(words) for words in self._words):
-            names = sorted(frozenset(os.environ).intersection(frozenset().union(*self._words)))
+            names = sorted(frozenset(os.environ).intersection(self.words()))
             if variables := [(name, os.environ.get(name)) for name in names]:
                 self.parts["input variables"] = digest_of(variables)
 

@@ -50,7 +50,8 @@ class Change(NamedTuple):
         """Return the state before, unless something else has changed too."""
         parts = dict(state.parts)
         for label, (before, after) in self.parts.items():
-            if parts.get(label) != after:
+            # A module that the calls have brought within reach is code like any other.
+            if parts.get(label) != after or label.startswith("module "):
                 continue
             if before is None:
                 del parts[label]
@@ -104,7 +105,7 @@ class Key:
         changes: Changes | None = None,
         memo: Memo | None = None,
     ) -> None:
-        self._function, bound = _unwrapped(function)
+        self._function, bound = unwrapped(function)
         self._is_promised = is_promised
         self._sent_changes = changes
         self._memo = memo
@@ -228,7 +229,7 @@ class Key:
         return [one for some in parts for one in some if not one[0].startswith("package ")]
 
 
-def _unwrapped(function: Any) -> tuple[Any, list[object]]:
+def unwrapped(function: Any) -> tuple[Any, list[object]]:
     """Return the function inside partials and methods, and the arguments that they give it."""
     bound: list[object] = []
     while True:

@@ -85,12 +85,15 @@ def _is_unchanged(cache: Any, known: _Known) -> bool:
 
 def _objects_in(cache: Any) -> list[object]:
     """The arguments and results in a cache. Only the garbage collector is shown them."""
+    name = getattr(cache, "__qualname__", None)
     objects: list[object] = []
     for part in gc.get_referents(cache):
         is_class_of_cache = isinstance(part, type) and part.__module__ == "functools"
         if is_class_of_cache or type(part) is object or part is cache.__wrapped__:
             continue
-        if part is vars(cache):
+        # An executor replaces `__wrapped__` by a copy.
+        is_wrapped = type(part) is FunctionType and part.__qualname__ == name
+        if is_wrapped or part is vars(cache):
             continue
 
         # A bounded cache shows its entries one by one, and its table has only links to them.

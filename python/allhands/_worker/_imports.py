@@ -66,7 +66,7 @@ def watch() -> None:
         def __enter__(self) -> None:
             super().__enter__()
             _held_locks.add(self)
-            _reads.begin_import(self)
+            _reads.begin_import(self, self._name)
             tell_worker()
             report(before_imports)
 
@@ -77,7 +77,7 @@ def watch() -> None:
                 report(after_imports)
             finally:
                 _held_locks.discard(self)
-                _reads.end_import(self, self._name)
+                _reads.end_import(self)
                 tell_worker()
 
     bootstrap._ModuleLockManager = ReportingLockManager

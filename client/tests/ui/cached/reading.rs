@@ -1,6 +1,7 @@
 //! Calls functions that read files, variables and the command line: cached, in a named run, and
 //! plainly. `--cfg edited` stands for an edit to a constant.
 
+use std::process::Command;
 use std::sync::LazyLock;
 use std::{env, fs};
 
@@ -42,6 +43,20 @@ fn plain(what: &str) -> String {
         "inner" => inner::call().unwrap(),
         "forward" => forward::submit(0).unwrap().flatten().result().unwrap(),
         "chain" => forward::submit(2).unwrap().flatten().result().unwrap(),
+        "ensured" => {
+            fs::create_dir_all("ensured").unwrap();
+            fs::read_dir("ensured").unwrap().count().to_string()
+        }
+        "locked" => {
+            let _lock = fs::File::options().write(true).open("locked").unwrap();
+            read("locked")
+        }
+        "resolved" => read(fs::canonicalize("current/file").unwrap().to_str().unwrap()),
+        "all" => env::vars().find(|(name, _)| name == "READING_MODE").unwrap_or_default().1,
+        "command" => {
+            let output = Command::new("cat").arg("file").current_dir("first").output().unwrap();
+            String::from_utf8(output.stdout).unwrap()
+        }
         path => read(path),
     };
     format!("{found}{UNIT}")

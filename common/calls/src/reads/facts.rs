@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use allhands_common::path::PathBytes;
 use allhands_store::digests::{self, Version};
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::observer::{Seen, is_ignored_name};
 use super::trees::{self, Scope};
 use super::variables::{self, Salt};
-use super::{Circumstances, own_changes, recorder};
+use super::{Circumstances, databases, own_changes, recorder};
 
 /// A larger file counts by its size and times. A call may well have read only a slice of it.
 const HASHED_BYTES_MAX: u64 = 1 << 30;
@@ -140,6 +140,9 @@ impl Subject {
                     && (*stamp == Some(version.stamp)
                         || digest.is_some() && *digest == file_digest(path))
             }
+            (Self::File(path), State::Missing) if databases::is_log(path) => {
+                Version::of(&**path).ok().is_none_or(|version| version.bytes == 0)
+            }
             (Self::File(path), _) => {
                 *state == unhashed_state(Version::of(&**path).ok().map(Into::into))
             }
@@ -205,6 +208,23 @@ pub(super) fn file_digest(path: &Path) -> Option<Digest> {
 pub(super) fn link_state(path: &Path) -> State {
     fs::read_link(path)
         .map_or(State::Missing, |target| State::Digest(digest_of([target.as_os_str().as_bytes()])))
+}
+
+/// The symbolic links through which the absolute `path` leads.
+pub(super) fn links_on_the_way(path: &Path) -> Vec<PathBuf> {
+    const LINKS_MAX: usize = 40;
+    let mut links = Vec::new();
+    let mut to_visit = vec![path.to_owned()];
+
+    while let Some(path) = to_visit.pop().filter(|_| links.len() < LINKS_MAX) {
+        for link in path.ancestors() {
+            if let (Ok(target), Some(directory)) = (fs::read_link(link), link.parent()) {
+                to_visit.push(directory.join(target));
+                links.push(link.to_owned());
+            }
+        }
+    }
+    links
 }
 
 fn listing_state(directory: &Path, now: Circumstances<'_>) -> State {

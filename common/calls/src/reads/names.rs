@@ -11,39 +11,49 @@ use allhands_common::path::PathBytes;
 /// The strings of one call, as paths without `.` and repeated slashes. Each relative one is there
 /// twice: as it is, and from the root.
 #[derive(Debug, Default)]
-pub(super) struct Names(BTreeSet<PathBytes>);
+pub(super) struct Names {
+    all: BTreeSet<PathBytes>,
+    directory: PathBuf,
+}
 
 impl Names {
     pub(super) fn new(texts: Vec<Vec<u8>>, directory: &Path) -> Self {
-        let mut names = BTreeSet::new();
+        let mut names = Self::default();
+        names.extend(texts, directory);
+        names
+    }
+
+    pub(super) fn extend(&mut self, texts: Vec<Vec<u8>>, directory: &Path) {
+        directory.clone_into(&mut self.directory);
         for text in texts.iter().filter(|text| !text.is_empty() && !text.contains(&0)) {
             let components = Path::new(OsStr::from_bytes(text)).components();
             let path: PathBuf = components.filter(|it| *it != Component::CurDir).collect();
 
-            names.insert(PathBytes::new(PathBuf::from_iter(directory.join(&path).components())));
-            names.extend((path != Path::new("")).then(|| PathBytes::new(path)));
+            self.all.insert(PathBytes::new(PathBuf::from_iter(directory.join(&path).components())));
+            self.all.extend((path != Path::new("")).then(|| PathBytes::new(path)));
         }
-        Self(names)
     }
 
-    /// The longest of the names that the absolute `path` ends with.
+    /// The longest of the names that the absolute `path` ends with. A name that leads to a file from the
+    /// working directory means no other.
     pub(super) fn find(&self, path: &PathBytes) -> Option<&PathBytes> {
-        if self.0.is_empty() {
+        if self.all.is_empty() {
             return None;
         }
 
         let bytes = path.as_bytes();
-        let starts = (0..bytes.len()).filter(|at| *at == 0 || bytes[at - 1] == b'/');
-        starts.into_iter().find_map(|at| self.0.get(&PathBytes::from_bytes(&bytes[at..])))
+        let mut starts = (0..bytes.len()).filter(|at| *at == 0 || bytes[at - 1] == b'/');
+        let name = starts.find_map(|at| self.all.get(&PathBytes::from_bytes(&bytes[at..])))?;
+        (name.is_absolute() || !self.directory.join(&**name).exists()).then_some(name)
     }
 
     /// Whether the absolute `path` was given from `directory`.
     pub(super) fn has_relative(&self, path: &Path, directory: &Path) -> bool {
         path.strip_prefix(directory)
-            .is_ok_and(|it| it == "" || self.0.contains(&PathBytes::new(it)))
+            .is_ok_and(|it| it == "" || self.all.contains(&PathBytes::new(it)))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &PathBytes> {
-        self.0.iter()
+        self.all.iter()
     }
 }

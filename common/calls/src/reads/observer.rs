@@ -2,10 +2,11 @@
 //! back as [`Event`]s. Writing neither allocates nor locks.
 //!
 //! ```text
-//! the record of a path   `a` if it was absolute, or `r` | its version, or `-` | space | the path
+//! the record of a path   `a` if it was absolute, or `r` | thread | colon | its version, or `-` | space | the path
 //! a version              kind, size, stamp and modification time, with commas
 //! ```
 
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
@@ -41,6 +42,22 @@ static DIRECTORIES: [OnceLock<Vec<(PathBuf, bool)>>; 8] = [const { OnceLock::new
 
 static IS_INTERPRETER: AtomicBool = AtomicBool::new(false);
 static IS_IMPORTING: AtomicBool = AtomicBool::new(false);
+static IS_IMPORTING_LIBRARY: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    /// Whether the interpreter is searching for a module, or reads one's source to show it.
+    static IS_SEEKING_CODE: Cell<bool> = const { Cell::new(false) };
+
+    /// The directory of the command that this thread starts next, and of the one that it is starting.
+    static NEXT_DIRECTORY: Cell<Option<ShortPath>> = const { Cell::new(None) };
+    static COMMAND_DIRECTORY: Cell<Option<ShortPath>> = const { Cell::new(None) };
+}
+
+/// A path's length, and its bytes.
+type ShortPath = (usize, [u8; 256]);
+
+/// Of the code that a command runs, only so many words are looked at.
+const CODE_WORDS_MAX: usize = 1000;
 
 /// How often the reader yields to a thread that is halfway through a record.
 const YIELDS_MAX: u32 = 100_000;
@@ -54,16 +71,18 @@ pub(super) enum Use {
     Listed,
     /// A pattern was matched in this directory and below.
     Searched,
-    /// A command was given this file, to read or to write it.
+    /// A command or a link was given this file or directory, to read or to write it.
     Passed,
     Appended,
     Written,
     Removed,
     MadeDirectory,
+    Edited,
+    Resolved,
 }
 
 impl Use {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 11] = [
         Self::Examined,
         Self::Opened,
         Self::Listed,
@@ -73,6 +92,8 @@ impl Use {
         Self::Written,
         Self::Removed,
         Self::MadeDirectory,
+        Self::Edited,
+        Self::Resolved,
     ];
 }
 
@@ -82,6 +103,7 @@ const VARIABLE: u8 = 21;
 const VARIABLE_CHANGE: u8 = 22;
 const ALL_VARIABLES: u8 = 23;
 const LOST: u8 = 24;
+const CODE_WORD: u8 = 25;
 
 /// What was at a path when it was used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +124,8 @@ impl From<Version> for Seen {
 pub(super) enum Event {
     Path(PathEvent),
     Command,
+    /// A word of the code that a command runs.
+    CodeWord(Vec<u8>),
     Variable {
         name: Vec<u8>,
         value: Option<Vec<u8>>,
@@ -119,6 +143,15 @@ pub(super) struct PathEvent {
     pub(super) path: PathBytes,
     pub(super) was_absolute: bool,
     pub(super) seen: Option<Seen>,
+    /// `None` for what a command is only thought to read.
+    pub(super) thread: Option<Thread>,
+}
+
+/// Tells the running threads of a process apart.
+pub(super) type Thread = usize;
+
+pub(super) fn this_thread() -> Thread {
+    IS_SEEKING_CODE.with(|cell| cell.as_ptr().addr())
 }
 
 /// Returns whether the process can be observed.
@@ -177,8 +210,15 @@ pub(super) fn is_ignored_name(name: &OsStr) -> bool {
     name == "__pycache__" || name.to_str().is_some_and(is_scratch_name)
 }
 
-pub(super) fn set_importing(is_importing: bool) {
+pub(super) fn set_importing(is_importing: bool, is_library: bool) {
     IS_IMPORTING.store(is_importing, Relaxed);
+    IS_IMPORTING_LIBRARY.store(is_library, Relaxed);
+}
+
+/// Tells whether this thread is searching for a module, or reads one's source to show it. Returns
+/// whether it was before.
+pub fn set_seeking_code(is_seeking: bool) -> bool {
+    IS_SEEKING_CODE.replace(is_seeking)
 }
 
 pub(super) fn is_importing() -> bool {
@@ -191,6 +231,7 @@ pub(super) fn observe(call: Call<'_>) {
             add_path(Use::Examined, path);
         }
         Call::Opens(path) => add_path(Use::Opened, path),
+        Call::LinksTo(path) => add_path(Use::Passed, path),
         Call::LoadsLibrary(path) if path.contains(&b'/') => add_path(Use::Opened, path),
         Call::Lists(path) => add_path(Use::Listed, path),
         Call::Searches(path) if !lookups::has_wildcard(path) => add_path(Use::Examined, path),
@@ -199,6 +240,8 @@ pub(super) fn observe(call: Call<'_>) {
             add_path(if rest.contains(&b'/') { Use::Searched } else { Use::Listed }, directory);
         }
 
+        Call::Resolves(path) => add_path(Use::Resolved, path),
+        Call::Edits(path) => add_path(Use::Edited, path),
         Call::Appends(path) => add_path(Use::Appended, path),
         Call::Writes(path) | Call::MakesDirectory { path, is_new: false } => {
             add_path(Use::Written, path);
@@ -207,13 +250,26 @@ pub(super) fn observe(call: Call<'_>) {
         Call::Removes(path) => add_path(Use::Removed, path),
 
         // At their import, libraries start commands to learn about the machine.
-        Call::StartsCommand | Call::PassesArgument(_) | Call::RunsCode(_) if is_importing() => {}
-        Call::StartsCommand => add(COMMAND, &[]),
+        Call::StartsCommand | Call::PassesArgument(_) | Call::RunsCode(_)
+            if IS_IMPORTING_LIBRARY.load(Relaxed) => {}
+        Call::SetsCommandDirectory(path) => {
+            let mut bytes = [0; 256];
+            let copied = bytes.get_mut(..path.len()).map(|start| start.copy_from_slice(path));
+            NEXT_DIRECTORY.set(copied.map(|()| (path.len(), bytes)));
+        }
+        Call::StartsCommand => {
+            COMMAND_DIRECTORY.set(NEXT_DIRECTORY.take());
+            add(COMMAND, &[]);
+        }
         Call::PassesArgument(text) => {
-            possible_file_names(text, b"=").for_each(|word| add_path(Use::Passed, word));
+            possible_file_names(text, b"=").for_each(add_command_word);
         }
         Call::RunsCode(text) => {
-            possible_file_names(text, SHELL_SEPARATORS).for_each(|it| add_path(Use::Passed, it));
+            possible_file_names(text, SHELL_SEPARATORS).for_each(add_command_word);
+
+            let words =
+                text.split(u8::is_ascii_whitespace).filter(|it| (1..256).contains(&it.len()));
+            words.take(CODE_WORDS_MAX).for_each(|word| add(CODE_WORD, &[word]));
         }
 
         // An interpreter has a copy of its variables, and tells what is read of that.
@@ -257,9 +313,31 @@ fn is_wanted() -> bool {
     (super::is_recording() || is_importing()) && !observe::is_paused()
 }
 
-fn add_path(how: Use, path: &[u8]) {
-    if is_importing() && is_code_file(Path::new(OsStr::from_bytes(path))) {
+/// `word` is shorter than 256 bytes.
+fn add_command_word(word: &[u8]) {
+    let Some((length, directory)) = COMMAND_DIRECTORY.get().filter(|_| !word.starts_with(b"/"))
+    else {
+        return add_path(Use::Passed, word);
+    };
+
+    let mut joined = [b'/'; 512];
+    joined[..length].copy_from_slice(&directory[..length]);
+    joined[length + 1..][..word.len()].copy_from_slice(word);
+    add_path(Use::Passed, &joined[..=length + word.len()]);
+}
+
+fn add_path(mut how: Use, path: &[u8]) {
+    if IS_SEEKING_CODE.get() {
         return;
+    }
+
+    // An import opens the source of its module, which the recorder knows. Any other source is data.
+    if is_importing() && is_code_file(Path::new(OsStr::from_bytes(path))) {
+        match how {
+            Use::Examined | Use::Opened if path.ends_with(b".py") => how = Use::Examined,
+            Use::Passed => {}
+            _ => return,
+        }
     }
 
     let mut buffer = [0; PATH_BYTES_MAX];
@@ -284,7 +362,8 @@ fn add_path(how: Use, path: &[u8]) {
 
     let whole = std::ffi::CStr::from_bytes_with_nul(&buffer[..=length]);
     let version = whole.ok().and_then(|whole| Version::of(whole).ok());
-    if how == Use::Passed && version.is_none_or(|it| it.kind != FileType::RegularFile) {
+    let has_data = |it: Version| matches!(it.kind, FileType::RegularFile | FileType::Directory);
+    if how == Use::Passed && !version.is_some_and(has_data) {
         return;
     }
 
@@ -295,15 +374,16 @@ fn add_path(how: Use, path: &[u8]) {
         own_changes::note(path, existed, how == Use::Removed);
     }
 
-    let mut head = [0; 96];
+    let mut head = [0; 128];
     let mut rest = &mut head[..];
     let origin = if was_absolute { 'a' } else { 'r' };
+    let thread = this_thread();
     // The buffer has room for any numbers.
     _ = match version {
         Some(Version { kind, bytes, stamp, modified_ns, .. }) => {
-            write!(rest, "{origin}{},{bytes},{stamp},{modified_ns} ", kind.as_raw_mode())
+            write!(rest, "{origin}{thread}:{},{bytes},{stamp},{modified_ns} ", kind.as_raw_mode())
         }
-        None => write!(rest, "{origin}- "),
+        None => write!(rest, "{origin}{thread}:- "),
     };
     let unused = rest.len();
     add(how as u8, &[&head[..head.len() - unused], &buffer[..length]]);
@@ -372,6 +452,7 @@ pub(super) fn take_events() -> Vec<Event> {
 fn decode(tag: u8, mut bytes: Vec<u8>) -> Option<Event> {
     Some(match tag {
         COMMAND => Event::Command,
+        CODE_WORD => Event::CodeWord(bytes),
         VARIABLE => {
             let sign = bytes.iter().position(|byte| *byte == b'=');
             let value = sign.map(|at| bytes.drain(at..).skip(1).collect());
@@ -382,11 +463,13 @@ fn decode(tag: u8, mut bytes: Vec<u8>) -> Option<Event> {
         _ => {
             let how = *Use::ALL.get(usize::from(tag) - 1)?;
             let space = bytes.iter().position(|byte| *byte == b' ')?;
-            let (origin, version) = str::from_utf8(&bytes[..space]).ok()?.split_at_checked(1)?;
+            let (head, version) = str::from_utf8(&bytes[..space]).ok()?.split_once(':')?;
+            let (origin, thread) = head.split_at_checked(1)?;
+            let thread = thread.parse().ok();
 
             let path = PathBytes::from_bytes(&bytes[space + 1..]);
             let seen = decode_version(version);
-            Event::Path(PathEvent { how, path, was_absolute: origin == "a", seen })
+            Event::Path(PathEvent { how, path, was_absolute: origin == "a", seen, thread })
         }
     })
 }

@@ -10,15 +10,19 @@ use std::sync::atomic::Ordering;
 use allhands_common::net::random;
 use allhands_common::path::PathBytes;
 use allhands_os::sync::Mutex;
+use allhands_store::digests::Version;
 use rustix::fs::FileType;
 
 pub(super) use self::call::EndedCall;
 use self::call::{OpenCall, SettledCall};
-use super::facts::{Digest, Fact, Facts, State, Subject, link_state, unhashed_state};
-use super::observer::{self, Event, PathEvent, Use};
+use super::facts::{
+    Digest, Fact, Facts, State, Subject, link_state, links_on_the_way, unhashed_state,
+};
+use super::names::Names;
+use super::observer::{self, Event, PathEvent, Thread, Use};
 use super::trees::Scope;
 use super::variables::{self, SALT};
-use super::{CallId, Circumstances, IS_BROKEN, PROCESS, folding};
+use super::{CallId, Circumstances, IS_BROKEN, PROCESS, commands, databases, folding};
 
 static PROCESS_ID: Mutex<Digest> = Mutex::new([0; 16]);
 
@@ -37,6 +41,8 @@ pub(super) struct Recorder {
     /// The same for the files that the arguments of the reading call have named, by that name. Only a
     /// call with the same name can ask for what was kept of them.
     earlier_by_name: BTreeMap<PathBytes, Facts>,
+    /// The strings in the code of an interpreter's calls. Any call may ask for a file that they name.
+    constants: Names,
     /// The sources of an interpreter's modules.
     modules: BTreeSet<PathBytes>,
     pub(super) sent_paths: Vec<PathBuf>,
@@ -53,6 +59,7 @@ impl Recorder {
             between_calls,
             earlier: Facts::new(),
             earlier_by_name: BTreeMap::new(),
+            constants: Names::default(),
             modules: BTreeSet::new(),
             sent_paths: Vec::new(),
         }
@@ -68,6 +75,10 @@ impl Recorder {
 
     pub(super) fn add_modules(&mut self, files: Vec<PathBuf>) {
         self.modules.extend(files.iter().map(PathBytes::new));
+    }
+
+    pub(super) fn add_constants(&mut self, texts: Vec<Vec<u8>>) {
+        self.constants.extend(texts, &std::env::current_dir().unwrap_or_default());
     }
 
     pub(super) fn begin(&mut self, id: CallId) {
@@ -98,7 +109,7 @@ impl Recorder {
         let SettledCall { record, names, learned, changed, circumstances } = settled;
 
         for (subject, fact) in learned {
-            let facts = self.earlier_for(subject.path().and_then(|path| names.find(path)));
+            let facts = self.earlier_for(self.name_among(&names, &subject));
             // Another call may have read the file again meanwhile.
             let is_same = |known: &Fact| known.unhashed.is_some() && known.state == fact.before;
             let is_named_tree = matches!(subject, Subject::Tree(_, Scope::Named));
@@ -107,7 +118,7 @@ impl Recorder {
             }
         }
         for subject in changed {
-            self.earlier_for(subject.path().and_then(|path| names.find(path))).remove(&subject);
+            self.earlier_for(self.name_among(&names, &subject)).remove(&subject);
         }
 
         self.fold_earlier(circumstances);
@@ -160,7 +171,8 @@ impl Recorder {
         for event in observer::take_events() {
             match event {
                 Event::Path(event) => self.on_path(event),
-                Event::Command => self.running().for_each(|call| call.has_started_command = true),
+                Event::Command => self.on_command(),
+                Event::CodeWord(word) => self.on_code_word(&word),
                 Event::Variable { name, value } if variables::is_input(&name, is_interpreter) => {
                     let state = variables::state_of(&name, value.as_deref(), *SALT);
                     self.add(Subject::Variable(variables::id_of(&name)), state.into(), None);
@@ -179,14 +191,18 @@ impl Recorder {
         }
     }
 
-    fn on_path(&mut self, PathEvent { how, path, was_absolute, seen }: PathEvent) {
+    fn on_path(&mut self, PathEvent { how, path, was_absolute, seen, thread }: PathEvent) {
+        if databases::is_index(&path) {
+            return;
+        }
+        let seen = seen.filter(|seen| seen.bytes > 0 || !databases::is_log(&path));
         let state = unhashed_state(seen);
         let unhashed = seen.filter(|seen| seen.kind == FileType::RegularFile);
         let fact = Fact { state, was_absolute, is_opened: how != Use::Examined, unhashed };
 
         match how {
-            // Tracebacks and warnings read the source of a module, which counts as code.
-            Use::Examined | Use::Opened if self.modules.contains(&path) => {}
+            // The source of a module counts as code, unless the call opens it as data.
+            Use::Examined if self.modules.contains(&path) => {}
             Use::Examined | Use::Opened => {
                 // The call may have asked where the link leads.
                 let link = (how == Use::Examined).then(|| link_state(&path));
@@ -200,10 +216,29 @@ impl Recorder {
 
                 // Libraries resolve the path of their installation, which differs between workers.
                 if fact.state != State::Directory || !observer::is_above_ignored(&path) {
-                    self.add(Subject::File(path), fact, None);
+                    self.add_from(thread, Subject::File(path), fact, None);
+                }
+            }
+            Use::Resolved => {
+                for link in links_on_the_way(&path).into_iter().filter(|it| observer::is_users(it))
+                {
+                    let fact = Fact { was_absolute, ..link_state(&link).into() };
+                    self.add(Subject::Link(PathBytes::new(link)), fact, None);
+                }
+            }
+            Use::Edited if fact.unhashed.is_some() => {
+                self.running().for_each(|call| call.note_edit(&path))
+            }
+            Use::Edited => {}
+            Use::Passed if fact.state == State::Directory => {
+                for call in self.running() {
+                    call.passed_directories.insert(path.clone(), was_absolute);
                 }
             }
             Use::Passed => {
+                if let Some(script) = commands::script_text(&path) {
+                    self.on_script(&script);
+                }
                 self.add(Subject::File(path.clone()), fact, None);
                 self.running().for_each(|call| _ = call.passed.insert(path.clone()));
             }
@@ -225,6 +260,78 @@ impl Recorder {
         }
     }
 
+    /// The command may be a process of a pool, which runs more of the call's own code.
+    fn on_command(&mut self) {
+        self.running().for_each(|call| call.has_started_command = true);
+
+        let named = self.constants.iter().filter(|path| path.is_absolute());
+        for path in named.cloned().collect::<Vec<_>>() {
+            self.add_mentioned_file(path);
+        }
+    }
+
+    fn on_script(&mut self, script: &[u8]) {
+        self.add_variables_of(script);
+
+        let here = std::env::current_dir().unwrap_or_default();
+        for word in commands::words(script) {
+            self.add_mentioned_file(PathBytes::new(PathBuf::from_iter(
+                here.join(word).components(),
+            )));
+        }
+    }
+
+    /// Counts a file that a command may have read, unless it may as well have written it.
+    fn add_mentioned_file(&mut self, path: PathBytes) {
+        let begun_ns = self.running().map(|call| call.begun_ns).min().unwrap_or(i64::MAX);
+        let is_input = |it: &Version| it.kind == FileType::RegularFile && it.modified_ns < begun_ns;
+
+        if let Some(version) = Version::of(&*path).ok().filter(is_input)
+            && observer::is_users(&path)
+            && !self.modules.contains(&path)
+        {
+            let seen = Some(version.into());
+            self.on_path(PathEvent {
+                how: Use::Opened,
+                path,
+                was_absolute: false,
+                seen,
+                thread: None,
+            });
+        }
+    }
+
+    fn on_code_word(&mut self, word: &[u8]) {
+        self.add_variables_of(word);
+
+        let here = std::env::current_dir().unwrap_or_default();
+        for path in commands::matched_paths(word, &here).iter().filter(|it| observer::is_users(it))
+        {
+            // A file that appears beside the matches may match too.
+            for (how, path) in
+                [(Use::Passed, &**path), (Use::Listed, path.parent().unwrap_or(path))]
+            {
+                let seen = Version::of(path).ok().map(Into::into);
+                let was_absolute = word.starts_with(b"/");
+                self.on_path(PathEvent {
+                    how,
+                    path: PathBytes::new(path),
+                    was_absolute,
+                    seen,
+                    thread: None,
+                });
+            }
+        }
+    }
+
+    /// Counts the variables that a command's `code` may read.
+    fn add_variables_of(&mut self, code: &[u8]) {
+        let names = commands::variable_names(code).into_iter();
+        for id in names.filter(|name| variables::is_input(name, true)).map(variables::id_of) {
+            self.add(Subject::Variable(id), variables::state_now(id, *SALT).into(), None);
+        }
+    }
+
     fn on_change(&mut self, how: Use, path: &PathBytes) {
         let is_sent = self.is_sent(path);
         self.running().for_each(|call| call.note_change(how, path, is_sent));
@@ -233,21 +340,37 @@ impl Recorder {
         let subject = Subject::File(path.clone());
         let name = self.name_of(path);
         let facts = self.earlier_for(name.as_ref());
-        if facts.get(&subject).is_some_and(|fact| !call::has_contents(fact)) {
+        if facts.get(&subject).is_some_and(|fact| !call::is_read(path, fact)) {
             facts.remove(&subject);
         }
     }
 
-    /// Gives a fact to the running calls that it may concern, and keeps it for later ones.
     fn add(&mut self, subject: Subject, fact: Fact, other_group: Option<u64>) {
+        self.add_from(None, subject, fact, other_group);
+    }
+
+    /// Gives a fact to the running calls that it may concern, and keeps it for later ones.
+    fn add_from(
+        &mut self,
+        thread: Option<Thread>,
+        subject: Subject,
+        fact: Fact,
+        other_group: Option<u64>,
+    ) {
         let path = subject.path();
-        let names = |call: &OpenCall| path.is_some_and(|path| call.names.find(path).is_some());
+        let nameable = path.filter(|path| self.constants.find(path).is_none());
+        let names = |call: &OpenCall| nameable.is_some_and(|path| call.names.find(path).is_some());
         let naming_groups: Vec<_> =
             self.calls.iter().filter(|it| names(it)).map(|it| it.id.group).collect();
 
+        // A call that opens the file itself has it from no argument.
+        let is_shared = self.calls.iter().any(|call| {
+            thread == Some(call.thread) && naming_groups.contains(&call.id.group) && !names(call)
+        });
+
         let mut is_input = false;
         for call in self.running().filter(|call| Some(call.id.group) != other_group) {
-            if names(call) || !naming_groups.contains(&call.id.group) {
+            if is_shared || names(call) || !naming_groups.contains(&call.id.group) {
                 is_input |= call.add(&subject, &fact);
             }
         }
@@ -260,7 +383,7 @@ impl Recorder {
             return self.tie_to_process();
         }
 
-        let name = path.and_then(|path| self.name_of(path));
+        let name = path.filter(|_| !is_shared).and_then(|path| self.name_of(path));
         let facts = self.earlier_for(name.as_ref());
         let is_covered = matches!(subject, Subject::File(_))
             && path
@@ -286,7 +409,13 @@ impl Recorder {
 
     /// The name by which the arguments of a running call know `path`.
     fn name_of(&self, path: &PathBytes) -> Option<PathBytes> {
-        self.calls.iter().rev().find_map(|call| call.names.find(path)).cloned()
+        let name = self.calls.iter().rev().find_map(|call| call.names.find(path));
+        name.filter(|_| self.constants.find(path).is_none()).cloned()
+    }
+
+    /// The same for the `names` of a call that has ended.
+    fn name_among<'a>(&self, names: &'a Names, subject: &Subject) -> Option<&'a PathBytes> {
+        names.find(subject.path().filter(|path| self.constants.find(path).is_none())?)
     }
 
     fn earlier_for(&mut self, name: Option<&PathBytes>) -> &mut Facts {

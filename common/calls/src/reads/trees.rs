@@ -120,6 +120,10 @@ impl Walk {
         State::Contents { bytes: self.bytes, stamp, digest }
     }
 
+    pub(super) fn has_changed_since(&self, time_ns: i64) -> bool {
+        self.entries.iter().flatten().any(|(_, version)| version.modified_ns >= time_ns)
+    }
+
     pub(super) fn is_in(&self, state: &State) -> bool {
         let State::Contents { bytes, stamp, digest } = state else { return false };
         self.entries.is_some()

@@ -31,7 +31,11 @@ pub(super) fn is_input(name: &[u8], is_interpreter: bool) -> bool {
     if is_interpreter {
         return !is_of_login(name) && !name.ends_with(b"_THREADS");
     }
-    name != b"TMPDIR" && ![PREFIX, "RUST_"].iter().any(|start| name.starts_with(start.as_bytes()))
+
+    let of_runtime =
+        ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE", "RUST_LOG", "RUST_MIN_STACK", "RUST_TEST_"];
+    name != b"TMPDIR"
+        && ![PREFIX].iter().chain(&of_runtime).any(|it| name.starts_with(it.as_bytes()))
 }
 
 pub(super) fn id_of(name: &[u8]) -> u32 {
@@ -97,7 +101,8 @@ fn environment() -> Arc<Environment> {
     }
 
     let addresses = environ_addresses().map(Iterator::collect);
-    let all = std::env::vars_os().map(|(name, value)| (id_of(name.as_bytes()), (name, value)));
+    let all =
+        allhands_os::variables::all().map(|(name, value)| (id_of(name.as_bytes()), (name, value)));
     let environment = Arc::new(all.collect());
     if let Some(last) = &mut last {
         **last = addresses.map(|addresses| (addresses, Arc::clone(&environment)));

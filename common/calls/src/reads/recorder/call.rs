@@ -1,19 +1,22 @@
 //! What one call has read and changed, and which of that makes its record.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use allhands_common::path::PathBytes;
 use allhands_os::arguments::ArgumentWatch;
+use allhands_os::proc;
 use allhands_store::folder::writes::Writes;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::reads::facts::{Fact, Facts, State, Subject};
 use crate::reads::names::Names;
-use crate::reads::observer::{Use, is_users};
-use crate::reads::trees::Scope;
+use crate::reads::observer::{Thread, Use, is_users, this_thread};
+use crate::reads::trees::{self, Scope};
 use crate::reads::variables::{self, SALT};
-use crate::reads::{CallId, Circumstances, Process, folding, own_changes};
+use crate::reads::{CallId, Circumstances, Process, databases, folding, own_changes};
 
 /// Among more strings than this, those that are no files are taken for data.
 const MISSING_NAMES_MAX: usize = 32;
@@ -23,14 +26,20 @@ pub(super) struct OpenCall {
     pub(super) id: CallId,
     pub(super) directory: PathBuf,
     pub(super) names: Names,
+    /// The thread on which its function has started.
+    pub(super) thread: Thread,
     /// When it has begun, by the clock that dates files.
     pub(super) begun_ns: i64,
     facts: Facts,
     written: BTreeSet<PathBytes>,
+    /// Those among them that have kept contents from before the call.
+    edited: BTreeSet<PathBytes>,
     removed: BTreeSet<PathBytes>,
     made_directories: BTreeSet<PathBytes>,
-    /// The files that it has given to commands.
+    /// The files that it has given to commands or links.
     pub(super) passed: BTreeSet<PathBytes>,
+    /// The same for directories, each with whether it was named from the root.
+    pub(super) passed_directories: BTreeMap<PathBytes, bool>,
     /// The files that it has appended to, and that are stored with its result.
     pub(super) appended: BTreeSet<PathBytes>,
     pub(super) changed_variables: BTreeSet<u32>,
@@ -71,6 +80,17 @@ pub(super) fn has_contents(fact: &Fact) -> bool {
     fact.is_opened && matches!(fact.state, State::Contents { .. } | State::Unknown)
 }
 
+/// Whether the file at `path` stays an input if the call goes on to change it.
+pub(super) fn is_read(path: &Path, fact: &Fact) -> bool {
+    has_contents(fact) || databases::is_log(path)
+}
+
+/// Whether this process has the file at `path` open for writing.
+fn is_being_written(path: &Path) -> bool {
+    fs::metadata(path)
+        .is_ok_and(|it| proc::files_open_for_writing().contains(&(it.dev(), it.ino())))
+}
+
 impl OpenCall {
     pub(super) fn new(id: CallId) -> Self {
         let now = clock_gettime(ClockId::RealtimeCoarse);
@@ -78,12 +98,15 @@ impl OpenCall {
             id,
             directory: std::env::current_dir().unwrap_or_default(),
             names: Names::default(),
+            thread: this_thread(),
             begun_ns: now.tv_sec * 1_000_000_000 + now.tv_nsec,
             facts: Facts::new(),
             written: BTreeSet::new(),
+            edited: BTreeSet::new(),
             removed: BTreeSet::new(),
             made_directories: BTreeSet::new(),
             passed: BTreeSet::new(),
+            passed_directories: BTreeMap::new(),
             appended: BTreeSet::new(),
             changed_variables: BTreeSet::new(),
             has_started_command: false,
@@ -97,6 +120,7 @@ impl OpenCall {
         // An interpreter enters the program's directory after its task has begun.
         self.directory = std::env::current_dir().unwrap_or_default();
         self.names = Names::new(texts, &self.directory);
+        self.thread = this_thread();
 
         // What an initializer or an import has made is an input of the function, as of later calls.
         self.has_sent_files |= !self.written.is_empty();
@@ -109,6 +133,9 @@ impl OpenCall {
     pub(super) fn add(&mut self, subject: &Subject, fact: &Fact) -> bool {
         let is_own_work = match subject {
             Subject::Variable(id) => self.changed_variables.contains(id),
+            Subject::File(path) if fact.is_opened && self.edited.contains(path) => false,
+            // Making sure that a directory exists does not make its entries.
+            Subject::Listing(path) | Subject::Tree(path, _) => self.is_in_own_directory(path),
             _ => subject.path().is_some_and(|path| self.has_made(path)),
         };
         if is_own_work {
@@ -132,10 +159,20 @@ impl OpenCall {
 
     /// Whether the call has written `path`, or has made a directory above it.
     fn has_made(&self, path: &PathBytes) -> bool {
+        self.written.contains(path) || self.is_in_own_directory(path)
+    }
+
+    fn is_in_own_directory(&self, path: &Path) -> bool {
         let is_made = |it: &Path| self.made_directories.contains(&PathBytes::new(it));
-        self.written.contains(path)
-            || !self.made_directories.is_empty()
-                && path.ancestors().take_while(|it| !it.ends_with("..")).any(is_made)
+        !self.made_directories.is_empty()
+            && path.ancestors().take_while(|it| !it.ends_with("..")).any(is_made)
+    }
+
+    /// Notes that the call is about to write to an existing file, without emptying it.
+    pub(super) fn note_edit(&mut self, path: &PathBytes) {
+        if !self.has_made(path) {
+            self.edited.insert(path.clone());
+        }
     }
 
     /// `is_sent`: the change is stored with the result, and each hit repeats it.
@@ -149,9 +186,8 @@ impl OpenCall {
 
         // Looking whether a file is there before writing it is no read.
         let subject = Subject::File(path.clone());
-        let is_read =
-            self.appended.contains(path) || self.facts.get(&subject).is_some_and(has_contents);
-        if !is_read {
+        let stays = self.facts.get(&subject).is_some_and(|fact| is_read(path, fact));
+        if !stays && !self.appended.contains(path) {
             self.facts.remove(&subject);
             self.facts.remove(&Subject::Link(path.clone()));
 
@@ -224,10 +260,11 @@ impl EndedCall {
             settled.add_present(Subject::Unobserved);
         }
 
+        settled.add_passed_directories(&call);
         if call.has_started_command || !process.is_observed {
             settled.add_what_commands_may_read(&call);
         }
-        if !process.is_observed {
+        if !process.is_observed || process.has_read_all_variables(call.has_started_command) {
             settled.add_present(Subject::AllVariables);
         }
         if !process.is_interpreter && process.arguments.as_ref().is_none_or(ArgumentWatch::was_read)
@@ -279,6 +316,12 @@ impl SettledCall<'_> {
                 fact.state = subject.look(true, *SALT, now);
                 self.changed.push(subject.clone());
             }
+            // A logger looks at its file before it writes to it.
+            Subject::File(path)
+                if fact.state == State::Unknown && !fact.is_opened && is_being_written(path) =>
+            {
+                return self.changed.push(subject);
+            }
             // A command may have made a file that the call has missed before.
             Subject::File(path)
                 if fact.state == State::Missing && !call.appended.contains(path) =>
@@ -306,6 +349,22 @@ impl SettledCall<'_> {
             _ => {}
         }
         self.record.insert(subject, fact);
+    }
+
+    /// A directory counts whole, unless it has changed while the call ran: then it is for outputs.
+    fn add_passed_directories(&mut self, call: &OpenCall) {
+        let home = std::env::home_dir().unwrap_or_else(|| "/".into());
+        for (path, was_absolute) in &call.passed_directories {
+            if call.is_in_own_directory(path) || home.starts_with(&**path) {
+                continue;
+            }
+
+            let walk = trees::Walk::new(path, Scope::Named, None);
+            if !walk.has_changed_since(call.begun_ns) {
+                let fact = Fact { was_absolute: *was_absolute, ..walk.state().into() };
+                self.record.insert(Subject::Tree(path.clone(), Scope::Named), fact);
+            }
+        }
     }
 
     /// Nobody sees what a command reads. So the named paths count whole, and so does whatever the
