@@ -103,7 +103,8 @@ pub(crate) enum Command {
     Run(RunArgs),
     /// Print the output of a program that `allhands run` has started
     Logs(LogsArgs),
-    /// Wait for a program that `allhands run` has started, fetch its files, and exit with its status
+    /// Wait for a program that `allhands run` has started, fetch its files, and exit with its
+    /// status
     Collect(CollectArgs),
     /// Run a shell command for each value, as GNU parallel does, on the cluster or on this machine
     ///

@@ -226,8 +226,9 @@ pub struct Settings {
 
 impl Settings {
     /// Validates the options. All calls with the same number `call` share one `n_jobs` limit. A
-    /// deadline applies to a whole run, or to each call that is submitted alone. Of `batch_options`,
-    /// a run takes only the variables: its [parts](UntypedFunction::part) have their own.
+    /// deadline applies to a whole run, or to each call that is submitted alone. Of
+    /// `batch_options`, a run takes only the variables: its [parts](UntypedFunction::part) have
+    /// their own.
     ///
     /// # Errors
     /// An option is invalid.

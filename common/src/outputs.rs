@@ -97,7 +97,8 @@ pub fn rows_with_files(segment: &Segment) -> impl Iterator<Item = u32> {
     rows.filter(|row| split_trailer(segment, *row).is_some())
 }
 
-/// Splits what follows a row's names and [reads](Reads) into the provenance and the task's own files.
+/// Splits what follows a row's names and [reads](Reads) into the provenance and the task's own
+/// files.
 fn split_trailer(segment: &Segment, row: u32) -> Option<(Option<&[u8]>, &[u8])> {
     let (_, trailer) = ResultRefs::decode_with_outputs(segment.result_refs(row)?).ok()?;
     let (_, trailer) = Reads::split_off(trailer);

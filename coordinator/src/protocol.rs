@@ -34,8 +34,8 @@ pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, serve
         let members = node.members().borrow().clone();
         let others =
             members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
-        // A coordinator that was never reached may run the last release. It cannot run an older one,
-        // since that could not connect.
+        // A coordinator that was never reached may run the last release. It cannot run an older
+        // one, since that could not connect.
         let protocols = others.map(|id| peers.protocol(id).unwrap_or(OLDEST_VERSION));
         server.raise_protocol(protocols.fold(newest_version(), u16::min)).await;
     }

@@ -11,8 +11,8 @@ use allhands_common::path::PathBytes;
 use allhands_os::executor_mark::Mark;
 use pyo3::prelude::*;
 
-/// The surroundings of tasks, with the two options that choose their processes. In `a | b`, what `b`
-/// sets replaces that of `a`.
+/// The surroundings of tasks, with the two options that choose their processes. In `a | b`, what
+/// `b` sets replaces that of `a`.
 #[pyclass(frozen, eq, module = "allhands._native")]
 #[derive(PartialEq)]
 pub(crate) struct Surroundings(pub(crate) BatchOptions);

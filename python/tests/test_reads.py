@@ -528,3 +528,18 @@ def test_tasks_find_the_results_of_a_function_that_loads_lazily(program, project
     """
     (project / "rate.txt").write_text("5")
     assert program(script).stdout == program(script).stdout
+
+
+def test_file_that_a_call_makes_if_it_is_missing_may_be_removed_but_not_edited(starts):
+    script = """
+        def work(x):
+            if not os.path.exists("rate.txt"):
+                open("rate.txt", "w").write("5")
+            return open("rate.txt").read()
+    """
+    starts.run(script)
+    (starts.project / "rate.txt").unlink()
+    assert starts.run()[0] == 0
+
+    starts.write(rate_txt="7")
+    assert (starts.run(), starts.values()) == ([1] * 3, ["7"])

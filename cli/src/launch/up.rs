@@ -4,7 +4,8 @@
 //! host gets a [`plan`], and starts its daemons ([`host`](crate::launch::host)). Every step is
 //! idempotent, so running `up` again restarts whatever is down.
 //!
-//! With `--cloud`, [`machines`] first creates the hosts of the coordinators, and afterwards workers.
+//! With `--cloud`, [`machines`] first creates the hosts of the coordinators, and afterwards
+//! workers.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdout};

@@ -1,8 +1,8 @@
 //! Finds out how a command line starts on a worker. [`Tools`] says what goes with its command.
 //!
 //! A Python that has allhands, or a script for it, [describes](DESCRIBE) its environment itself, so
-//! that its tasks can use the same copy. A command of the system or another script may start Python,
-//! so they get the one on `PATH` if that has allhands.
+//! that its tasks can use the same copy. A command of the system or another script may start
+//! Python, so they get the one on `PATH` if that has allhands.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

@@ -1,8 +1,8 @@
 //! The worker's side of `allhands run`: an executor whose one task starts the program.
 //!
-//! The worker's own `allhands` is that executor, so nothing of ours travels. The job's executable is
-//! only a *start script*. It refuses a worker that cannot run the program, and otherwise prints the
-//! program's variables, each followed by a zero byte.
+//! The worker's own `allhands` is that executor, so nothing of ours travels. The job's executable
+//! is only a *start script*. It refuses a worker that cannot run the program, and otherwise prints
+//! the program's variables, each followed by a zero byte.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -128,8 +128,8 @@ pub(crate) fn drive(start_script: Command) -> String {
     }
 }
 
-/// Any failure of this task would be the end of the job. So the process exits instead, and the leader
-/// starts the task again.
+/// Any failure of this task would be the end of the job. So the process exits instead, and the
+/// leader starts the task again.
 fn run_program(launch: Launch) -> Ending {
     _ = unobserved(|| supervise(&launch)).inspect_err(fail);
     // Another attempt needs a process with another credential.

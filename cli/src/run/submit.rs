@@ -165,8 +165,8 @@ impl JobFiles {
         }
         add_checkpoints(&mut paths, &checkpoints)?;
 
-        // The program may replace files only where the user has said so. This therefore comes before
-        // its own folder is added, in which it may only make new ones.
+        // The program may replace files only where the user has said so. This therefore comes
+        // before its own folder is added, in which it may only make new ones.
         let writable = resolved(&paths.writable())?;
         warn_of_links(&resolved(&paths.shared)?, &writable);
         let collection = files::describe(&writable);
@@ -315,8 +315,8 @@ fn add_checkpoints(paths: &mut NamedPaths, checkpoints: &[PathBuf]) -> anyhow::R
     Ok(())
 }
 
-/// Adds the program's code unless it is sent anyway, and lets the files that the program adds to its
-/// folder come back.
+/// Adds the program's code unless it is sent anyway, and lets the files that the program adds to
+/// its folder come back.
 fn add_own_folder(paths: &mut NamedPaths, code: Vec<PathBuf>) -> anyhow::Result<()> {
     let is_in = |path: &PathBuf, folders: &[PathBuf]| folders.iter().any(|it| path.starts_with(it));
     let sent = resolved(&[&paths.files[..], &paths.shared].concat())?;

@@ -88,8 +88,8 @@ pub(super) fn explain_conflicts(job: JobId, conflicts: &[PathBuf], began: System
     )
 }
 
-/// The jobs that were collected after `time`, oldest first, each with the paths that it has changed.
-/// A record that cannot be read costs only a name in a message.
+/// The jobs that were collected after `time`, oldest first, each with the paths that it has
+/// changed. A record that cannot be read costs only a name in a message.
 fn collected_since(time: SystemTime) -> Vec<(String, Vec<PathBuf>)> {
     let here = std::env::current_dir().unwrap_or_default();
     let mut directories: Vec<_> = here.ancestors().map(Path::to_owned).collect();

@@ -1,8 +1,9 @@
 //! The worker's side: makes the variables with which commands find their tools, or refuses.
 //!
 //! A tool's libraries must not replace those of the worker's own commands. So each tool with a name
-//! gets a *launcher* on `PATH`, which sets `LD_LIBRARY_PATH` for it alone. All commands get only the
-//! system libraries that the worker lacks, and those that all of them get on the user's machine.
+//! gets a *launcher* on `PATH`, which sets `LD_LIBRARY_PATH` for it alone. All commands get only
+//! the system libraries that the worker lacks, and those that all of them get on the user's
+//! machine.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

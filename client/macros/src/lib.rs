@@ -105,10 +105,10 @@ use quote::quote;
 /// fn rate(currency: &str, day: u32, log: bool) -> Result<f64, Failure> { ... }
 /// ```
 ///
-/// A stored result is used if the code, the arguments, and the files and variables that the call has
-/// read are as they were. Errors, panics, cancelled calls and results that hold executions are not
-/// cached. `rate::delayed(..).refresh()` recomputes a result. Return large data as a `Shared`, which
-/// a hit maps instead of decoding.
+/// A stored result is used if the code, the arguments, and the files and variables that the call
+/// has read are as they were. Errors, panics, cancelled calls and results that hold executions are
+/// not cached. `rate::delayed(..).refresh()` recomputes a result. Return large data as a `Shared`,
+/// which a hit maps instead of decoding.
 ///
 /// | `cache(...)` | meaning | default |
 /// |---|---|---|
@@ -129,7 +129,8 @@ use quote::quote;
 /// does not compile to the same bytes twice, unless the function has a `version` or a `key`.
 ///
 /// `depends_on` compares the tokens of the named tasks, without comments and whitespace. It also
-/// covers the values of their `cfg`s, and the files and variables that they include at compile time.
+/// covers the values of their `cfg`s, and the files and variables that they include at compile
+/// time.
 #[proc_macro_attribute]
 pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
     let item = Tokens::from(item);

@@ -34,8 +34,8 @@ const FILES_MAX: usize = 32;
 pub(crate) enum Syntax {
     Rust,
     Python,
-    /// The flags of this subcommand of `allhands`. Only those of `run` bring files to a program that
-    /// runs on the cluster.
+    /// The flags of this subcommand of `allhands`. Only those of `run` bring files to a program
+    /// that runs on the cluster.
     Flags(&'static str),
 }
 

@@ -419,8 +419,8 @@ impl OutputReceiver {
         Ok(Arrival { changes, writers, delivery })
     }
 
-    /// Like [`Self::plan`]. For a whole program it also fills the report, and may keep both versions
-    /// of conflicting files.
+    /// Like [`Self::plan`]. For a whole program it also fills the report, and may keep both
+    /// versions of conflicting files.
     fn plan_around_conflicts(
         &mut self,
         task: TaskId,

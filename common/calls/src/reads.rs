@@ -69,7 +69,8 @@ struct Process {
 }
 
 impl Process {
-    /// Whether a call or an earlier one has gone through all variables. An interpreter reports that.
+    /// Whether a call or an earlier one has gone through all variables. An interpreter reports
+    /// that.
     fn has_read_all_variables(&self, has_started_command: bool) -> bool {
         let was_read = self.variables.as_ref().is_none_or(VariablesWatch::take_was_read);
         let is_new = !self.is_interpreter && was_read && !has_started_command;
@@ -80,8 +81,8 @@ impl Process {
 /// Identifies a running call within its process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallId {
-    /// The calls of one group never run inside each other, so what only one of them names is none of
-    /// the others' business.
+    /// The calls of one group never run inside each other, so what only one of them names is none
+    /// of the others' business.
     pub group: u64,
     pub number: u64,
 }

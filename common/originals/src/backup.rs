@@ -161,8 +161,8 @@ fn link_path(from: &Path, to: &Path) -> PathBuf {
     from.join(format!("{LINK_PREFIX}{:.16}", blake3::hash(to.as_os_str().as_bytes()).to_hex()))
 }
 
-/// Lets whoever finds the backup directory `from` find `to` as well. The link is a plain file, since
-/// not all disks have symbolic ones.
+/// Lets whoever finds the backup directory `from` find `to` as well. The link is a plain file,
+/// since not all disks have symbolic ones.
 pub(crate) fn link(from: &Path, to: &Path) -> io::Result<()> {
     let path = link_path(from, to);
     match disk::write_new(&path, to.as_os_str().as_bytes()) {

@@ -13,8 +13,8 @@
 //!   aborts.
 //! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
 //!   and [`file_system`] tells whether other machines may use it. [`writers`] tells whether a file
-//!   is open for writing, and a [`shield`] keeps Ctrl-C from interrupting a change of several files.
-//!   [`writeback`] writes many files out before one sync.
+//!   is open for writing, and a [`shield`] keeps Ctrl-C from interrupting a change of several
+//!   files. [`writeback`] writes many files out before one sync.
 //! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this
 //!   process has.
 //! * [`variables`] reports which environment variables the program has set itself. [`view`] mounts
@@ -25,9 +25,9 @@
 //! * [`shell`] quotes words for a shell.
 //! * [`sync`] has the locks that all our crates use.
 //!
-//! Only `abort_message`, `account`, `arguments`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `glibc`,
-//! `interpose`, `journal`, `loaded`, `observe`, `shield`, `stack`, `variables`, `view`,
-//! `writeback` and `writers` use `unsafe`.
+//! Only `abort_message`, `account`, `arguments`, `buffer`, `c_output`, `cell`, `children`,
+//! `futexes`, `glibc`, `interpose`, `journal`, `loaded`, `observe`, `shield`, `stack`, `variables`,
+//! `view`, `writeback` and `writers` use `unsafe`.
 
 pub mod abort_message;
 pub mod account;

@@ -38,8 +38,8 @@ pub enum Call<'a> {
     Reads(&'a [u8]),
     /// The call has found this file, and has not changed it.
     Found(&'a [u8]),
-    /// The call opens this file so that it can be read, or gives it another name. This follows a call
-    /// that tells of its existence.
+    /// The call opens this file so that it can be read, or gives it another name. This follows a
+    /// call that tells of its existence.
     Opens(&'a [u8]),
     /// The call makes a symbolic link to this path.
     LinksTo(&'a [u8]),
@@ -271,8 +271,9 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
     install(needed.map(|(_, replacement)| replacement))
 }
 
-/// Like [`start`], for a second observer, which is told of calls while they are [wanted](want_reads).
-/// In an interpreter, the code that is linked with allhands is all our own, and is not observed.
+/// Like [`start`], for a second observer, which is told of calls while they are
+/// [wanted](want_reads). In an interpreter, the code that is linked with allhands is all our own,
+/// and is not observed.
 pub fn start_for_reads(observer: Observer, is_interpreter: bool) -> bool {
     OF_READS.get_or_init(|| observer);
 

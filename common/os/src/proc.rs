@@ -141,7 +141,8 @@ pub(crate) fn environment_range() -> Option<Range<usize>> {
     Some(fields.next()?.parse().ok()?..fields.next()?.parse().ok()?)
 }
 
-/// The address at which the main thread's stack begins, and the range of the command line's strings.
+/// The address at which the main thread's stack begins, and the range of the command line's
+/// strings.
 pub(crate) fn stack_start_and_argument_range() -> Option<(usize, Range<usize>)> {
     let stat = read_text("self/stat")?;
     let field = |number| stat_fields_from(&stat, number)?.next()?.parse().ok();

@@ -37,7 +37,8 @@ pub fn is_machine_specific(name: &[u8]) -> bool {
         || name.ends_with(b"_VISIBLE_DEVICES")
 }
 
-/// Whether this variable describes a machine, a terminal or a login. Libraries routinely read those.
+/// Whether this variable describes a machine, a terminal or a login. Libraries routinely read
+/// those.
 pub fn is_of_login(name: &[u8]) -> bool {
     const PATTERNS: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
         FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL \
@@ -80,7 +81,8 @@ fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
 #[expect(unsafe_code, reason = "std reads all variables")]
 pub fn all() -> impl Iterator<Item = (OsString, OsString)> {
     environ_entries().into_iter().flatten().filter_map(|string| {
-        // SAFETY: each entry is a C string, and the contract of `set_var` forbids concurrent changes.
+        // SAFETY: each entry is a C string, and the contract of `set_var` forbids concurrent
+        // changes.
         let bytes = unsafe { CStr::from_ptr(string) }.to_bytes();
         let (name, value) = bytes.split_at(bytes.iter().position(|byte| *byte == b'=')?);
         Some((OsStr::from_bytes(name).into(), OsStr::from_bytes(&value[1..]).into()))

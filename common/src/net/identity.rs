@@ -8,7 +8,8 @@
 //! NAME/reset.key   32 bytes: lets a restarted process disown its former connections (see `reset`)
 //! ```
 //!
-//! A coordinator's directory has two more files; see `IntermediateAuthority` in `allhands-authority`.
+//! A coordinator's directory has two more files; see `IntermediateAuthority` in
+//! `allhands-authority`.
 //!
 //! [`Identity::load`] checks everything that can be checked without a peer, so that wrong, expired
 //! or mismatched files fail at start-up and not at the first connection. The certificate is reread

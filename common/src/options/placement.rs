@@ -87,8 +87,8 @@ named_fields! {
         /// What comes before the program's path of a file. It is empty if the files are at their
         /// original paths, and `None` if the worker has not provided the tree.
         pub prefix: Option<PathBytes>,
-        /// The real directory of the worker's copy, even if that is mounted elsewhere. `None` if the
-        /// tree is used in place.
+        /// The real directory of the worker's copy, even if that is mounted elsewhere. `None` if
+        /// the tree is used in place.
         pub copy: Option<PathBytes>,
         /// The entries of `LD_LIBRARY_PATH` for the tree's executables, if they need any.
         pub library_path: Option<String>,

@@ -183,8 +183,8 @@ pub(super) fn write_run_context(context: &mut RunContext, variables: &mut RawVar
     run_context_table(&mut Table { variables, direction: Direction::Write }, context);
 }
 
-/// A digest of what a call depends on besides its arguments. The replicated state has it in the keys
-/// of equal calls, so coordinators of all releases must compute it from the same text.
+/// A digest of what a call depends on besides its arguments. The replicated state has it in the
+/// keys of equal calls, so coordinators of all releases must compute it from the same text.
 pub fn surroundings_digest(surroundings: &Surroundings) -> blake3::Hash {
     /// These may differ between two calls that compute the same.
     const INCIDENTAL: [&str; 6] = [
@@ -222,8 +222,8 @@ struct Table<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Direction {
     Read,
-    /// Reads only a value that would be written as the same text. Any other stays a variable, and so
-    /// reaches an older executable unchanged.
+    /// Reads only a value that would be written as the same text. Any other stays a variable, and
+    /// so reaches an older executable unchanged.
     ReadExactly,
     Write,
 }

@@ -1,5 +1,5 @@
-//! Hashes the contents of a user's files. The digests of large files are remembered on disk, so that
-//! an unchanged file is not read again, even by another process.
+//! Hashes the contents of a user's files. The digests of large files are remembered on disk, so
+//! that an unchanged file is not read again, even by another process.
 //!
 //! The memory is a file of fixed size, in which a new digest takes the place of an old one:
 //!
@@ -79,8 +79,8 @@ impl Version {
         Self { kind: FileType::from_raw_mode(stat.st_mode), bytes, stamp, modified_ns, changed_at }
     }
 
-    /// Whether any further write would change the stamp. Files are dated by a clock that ticks every
-    /// few milliseconds, and on some file systems every second.
+    /// Whether any further write would change the stamp. Files are dated by a clock that ticks
+    /// every few milliseconds, and on some file systems every second.
     pub fn is_settled(&self) -> bool {
         let tick_ms = if self.changed_at.subsec_nanos() == 0 { 1020 } else { 20 };
         wall_clock().abs_diff(self.changed_at) >= Duration::from_millis(tick_ms)

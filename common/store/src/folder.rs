@@ -95,8 +95,8 @@ pub fn is_input(path: &Path) -> bool {
     path.ancestors().any(|directory| roots.contains(directory))
 }
 
-/// Called before a task's output with these `contents` is written to `path`, or with `None` before the
-/// file is removed for a task. Earlier calls may still need the old contents.
+/// Called before a task's output with these `contents` is written to `path`, or with `None` before
+/// the file is removed for a task. Earlier calls may still need the old contents.
 pub fn before_replacing(path: &Path, contents: Option<[u8; 16]>) {
     if is_input(path) {
         kept::keep_replaced(path);

@@ -1,7 +1,7 @@
 //! The names of all our environment variables, also those that only Python or a script uses.
 //!
-//! What a task is told needs no variable: it is a field in `allhands_common::options`. The variables
-//! in which earlier releases have told it are known only to that module's `released`.
+//! What a task is told needs no variable: it is a field in `allhands_common::options`. The
+//! variables in which earlier releases have told it are known only to that module's `released`.
 //!
 //! The comments of the public variables are the rows of `docs/reference/variables.md`, so their
 //! links start from that page. After changing one, run `just manual`.

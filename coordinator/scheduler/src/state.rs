@@ -114,8 +114,8 @@ pub struct State {
     /// Task counts per job, for the history.
     summaries: Summaries,
     /// The large results that are stored outside their segments. `None` without
-    /// [`Features::resident_values`]. A snapshot stores the fields from here to `supervisions` after
-    /// the others.
+    /// [`Features::resident_values`]. A snapshot stores the fields from here to `supervisions`
+    /// after the others.
     #[serde(skip)]
     value_table: Option<ValueTable>,
     #[serde(skip)]

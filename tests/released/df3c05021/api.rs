@@ -1,5 +1,5 @@
-//! Uses the Rust API as the manual and the rustdoc of df3c05021 show it. Prints "right" as long as all of it works as it did.
-//! Loops are slow to compile, so there are few of them.
+//! Uses the Rust API as the manual and the rustdoc of df3c05021 show it. Prints "right" as long as
+//! all of it works as it did. Loops are slow to compile, so there are few of them.
 
 use std::fs;
 use std::sync::OnceLock;

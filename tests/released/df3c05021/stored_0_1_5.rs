@@ -1,5 +1,6 @@
-//! What df3c05021 stores for a Rust program: cached results, named runs, files, originals, a detached pipeline, and checkpoints.
-//! Each stored result and file holds the moment at which it was computed, so the same output means that it was found.
+//! What df3c05021 stores for a Rust program: cached results, named runs, files, originals, a
+//! detached pipeline, and checkpoints. Each stored result and file holds the moment at which it was
+//! computed, so the same output means that it was found.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -10,7 +11,8 @@ use allhands::{Failure, JobId, PerProcess};
 
 const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// Counts of `u64` that take less than 8 KiB, more than that, and more than 1 MiB. Each size is stored in another way.
+/// Counts of `u64` that take less than 8 KiB, more than that, and more than 1 MiB. Each size is
+/// stored in another way.
 const LENGTHS: [usize; 3] = [1, 3_000, 150_000];
 
 fn now() -> u64 {
@@ -37,7 +39,8 @@ fn sevens(length: usize) -> Vec<u64> {
     vec![7; length]
 }
 
-/// A cached function, and a named run of each kind: of calls, of borrowed items, and a reduction with captured values.
+/// A cached function, and a named run of each kind: of calls, of borrowed items, and a reduction
+/// with captured values.
 fn cached() -> Result<(), Failure> {
     // The working directory is part of a named run's keys.
     std::env::set_current_dir("/")?;
@@ -146,7 +149,8 @@ fn outputs(id: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Below `folder`, turns each `*.txt` into capitals, removes each `*.tmp`, and adds `done` to each directory.
+/// Below `folder`, turns each `*.txt` into capitals, removes each `*.tmp`, and adds `done` to each
+/// directory.
 fn tidy_folder(folder: String) {
     for entry in fs::read_dir(&folder).unwrap().collect::<Vec<_>>() {
         let path = entry.unwrap().path().into_os_string().into_string().unwrap();
@@ -160,7 +164,8 @@ fn tidy_folder(folder: String) {
     fs::write(format!("{folder}/done"), "done").unwrap();
 }
 
-/// One job with a task for each folder. A task begins when the files of the one before it have arrived.
+/// One job with a task for each folder. A task begins when the files of the one before it have
+/// arrived.
 fn tidy(folders: &[&str]) -> Result<(), Failure> {
     for folder in folders {
         let one = [folder.to_string()].into_dist_iter().with_options(Parallel::new().share(["."]));

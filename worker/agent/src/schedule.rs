@@ -240,8 +240,8 @@ impl Agent {
             surroundings.files.changed_at_ns = None;
         }
 
-        // What a process has read for earlier tasks counts too, so it must have recorded that. But a
-        // pool keeps its processes, whatever its calls are for.
+        // What a process has read for earlier tasks counts too, so it must have recorded that. But
+        // a pool keeps its processes, whatever its calls are for.
         let are_recorded =
             options.inputs.are_recorded && options.surroundings.python.process.pool.is_none();
         options.inputs = Inputs { are_recorded, ..Inputs::default() };

@@ -119,7 +119,8 @@ pub trait Callable: fmt::Debug + Sync {
     /// argument that is only a reference to a blob or to other tasks' results.
     fn format_arguments(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String;
 
-    /// Adds the strings in one encoded argument to `texts`, if its codec tells them from other data.
+    /// Adds the strings in one encoded argument to `texts`, if its codec tells them from other
+    /// data.
     fn collect_texts(&self, codec: Codec, argument: &[u8], texts: &mut Vec<Vec<u8>>);
 }
 

@@ -135,7 +135,8 @@ impl Tree {
             return Ok((self.common.look_up(thread, id, file, attributes), Caching::Attributes));
         }
         node.references += 1;
-        // A lookup has one number for both the node and `stat`. The kernel asks again for the latter.
+        // A lookup has one number for both the node and `stat`. The kernel asks again for the
+        // latter.
         let caching = if attributes.ino.0 == id { Caching::All } else { Caching::Name };
         Ok((FileAttr { ino: INodeNo(id), ..attributes }, caching))
     }

@@ -176,8 +176,8 @@ impl Template {
         asked_at + patience
     }
 
-    /// Starts the template unless it runs, and waits until it is ready or has failed. `prepare` gets
-    /// the packages to leave out, and the template's `mark`. May be cancelled.
+    /// Starts the template unless it runs, and waits until it is ready or has failed. `prepare`
+    /// gets the packages to leave out, and the template's `mark`. May be cancelled.
     pub(super) async fn ensure_ready(
         &self,
         spawner: &Spawner,
@@ -291,8 +291,8 @@ impl TemplateProcess {
     fn fork_request(&self, variables: &Environment, socket: &Path) -> Vec<u8> {
         let mut request = [&[FORK], socket.as_os_str().as_bytes()].concat();
 
-        // The template has changed some of its variables since its start, as an executor would. Only
-        // those that differ are sent, so that those changes stay.
+        // The template has changed some of its variables since its start, as an executor would.
+        // Only those that differ are sent, so that those changes stay.
         for (name, value) in variables {
             if self.variables.get(name) != Some(value) {
                 request.extend([b"\0", name.as_bytes(), b"=", value.as_bytes()].concat());

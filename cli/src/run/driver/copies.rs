@@ -132,8 +132,8 @@ impl<S: Store> Copier<S> {
         Self { root, saved_until: Some(packs.first_mark()), packs, files, checkpoints, pages }
     }
 
-    /// Replaces the checkpoints by the paths of `request`, unless they have changed meanwhile, which
-    /// `is_unchanged` tells.
+    /// Replaces the checkpoints by the paths of `request`, unless they have changed meanwhile,
+    /// which `is_unchanged` tells.
     pub(super) fn copy_checkpoints(
         &mut self,
         checkpoints: Checkpoints,

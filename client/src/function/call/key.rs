@@ -22,8 +22,8 @@ use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is
 pub(crate) struct InputsDigest {
     /// `None` if it is given nothing of that.
     present: Option<blake3::Hash>,
-    /// The digest of releases up to 0.1.5, which covered the named files too. It is computed only if
-    /// their results are wanted.
+    /// The digest of releases up to 0.1.5, which covered the named files too. It is computed only
+    /// if their results are wanted.
     released: Option<blake3::Hash>,
 }
 

@@ -1,8 +1,8 @@
 //! The cached results that other code has computed for a function: earlier builds, and releases
 //! that did not know what a function depends on.
 //!
-//! They are passed over, and the user is told so once. With `ALLHANDS_RESUME=any-build`, a call that
-//! has no result takes the key under which other code has stored one.
+//! They are passed over, and the user is told so once. With `ALLHANDS_RESUME=any-build`, a call
+//! that has no result takes the key under which other code has stored one.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -166,8 +166,8 @@ pub(crate) fn adopt_results(calls: &mut [Call], cluster: &Cluster) -> Result<(),
     Ok(())
 }
 
-/// The versions of a function that other code has stored results for. The cache is asked once, before
-/// this program has added any.
+/// The versions of a function that other code has stored results for. The cache is asked once,
+/// before this program has added any.
 fn other_versions(
     settings: &CacheSettings,
     cluster: &Cluster,

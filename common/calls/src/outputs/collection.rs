@@ -54,8 +54,8 @@ pub struct Redirection {
     pub to: PathBuf,
 }
 
-/// When anything at or below `paths` has last changed. The time is the disk's own, since the clock of
-/// a file server may differ from this machine's.
+/// When anything at or below `paths` has last changed. The time is the disk's own, since the clock
+/// of a file server may differ from this machine's.
 pub fn newest_change(paths: &[PathBuf]) -> SystemTime {
     if planted("clock_trusted") {
         return file_clock();
@@ -132,8 +132,8 @@ fn refusal(path: &Path, problem: &str) -> io::Error {
     io::Error::other(format!("the program has changed {}, but {problem}", path.display()))
 }
 
-/// Whether this is the shared file that a program has found with the modification time `seen`, which
-/// is 0 if it has found none. An old file may have come here with a folder that was renamed.
+/// Whether this is the shared file that a program has found with the modification time `seen`,
+/// which is 0 if it has found none. An old file may have come here with a folder that was renamed.
 fn is_as_seen(stat: &Metadata, seen: SystemTime) -> bool {
     let seen = seen.duration_since(UNIX_EPOCH).unwrap_or_default();
     if stat.is_symlink() {

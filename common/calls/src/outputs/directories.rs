@@ -24,8 +24,8 @@ pub(super) fn watch(directory: &Path) {
     }
 }
 
-/// Checks whether any directory that a task has made is gone. Returns how many such checks have found
-/// a removal so far. Blocks on the file system.
+/// Checks whether any directory that a task has made is gone. Returns how many such checks have
+/// found a removal so far. Blocks on the file system.
 pub fn poll_removal_count() -> u64 {
     let (directories, removals) = &mut *watched();
     let before = directories.len();

@@ -163,8 +163,8 @@ impl OutputReceiver {
         }
     }
 
-    /// Puts all files in place, and removes what was needed only for staging, so that the program does not find it
-    /// among its files. Returns what the user must be told about originals.
+    /// Puts all files in place, and removes what was needed only for staging, so that the program
+    /// does not find it among its files. Returns what the user must be told about originals.
     pub fn tidy(&mut self) -> Vec<String> {
         self.flush();
         let Some(keeper) = self.destination.keeper() else { return Vec::new() };

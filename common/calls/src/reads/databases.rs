@@ -1,5 +1,5 @@
-//! SQLite keeps the latest commits of a database in a log beside it, and an index of that log. Even a
-//! reader makes and removes both.
+//! SQLite keeps the latest commits of a database in a log beside it, and an index of that log. Even
+//! a reader makes and removes both.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

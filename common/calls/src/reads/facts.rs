@@ -70,6 +70,9 @@ pub(super) enum State {
         read: Option<u64>,
         left: Option<u64>,
     },
+    /// The call has missed this file, made it and read it. So it may be missing, or have this
+    /// digest.
+    Made(Digest),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,6 +143,9 @@ impl Subject {
                     && (*stamp == Some(version.stamp)
                         || digest.is_some() && *digest == file_digest(path))
             }
+            (Self::File(path), State::Made(digest)) => {
+                !path.exists() || file_digest(path) == Some(*digest)
+            }
             (Self::File(path), State::Missing) if databases::is_log(path) => {
                 Version::of(&**path).ok().is_none_or(|version| version.bytes == 0)
             }
@@ -159,8 +165,8 @@ impl From<State> for Fact {
 }
 
 impl Fact {
-    /// Completes the state of a file or a listing. That is `Unknown` if it has changed since the call
-    /// found it.
+    /// Completes the state of a file or a listing. That is `Unknown` if it has changed since the
+    /// call found it.
     pub(super) fn hash(&mut self, subject: &Subject, now: Circumstances<'_>) {
         let (Some(seen), Some(path)) = (self.unhashed.take(), subject.path()) else { return };
         let unchanged = || Version::of(&**path).ok().filter(|it| it.stamp == seen.stamp);

@@ -18,8 +18,8 @@ pub(super) const OWN_FILES_MAX: usize = 4096;
 /// The most files of earlier calls. Every result has these, so the number is smaller.
 pub(super) const EARLIER_FILES_MAX: usize = 256;
 
-/// Folds `facts` if more than `files_max` are about files. `scope` makes the scope of a tree from its
-/// time limit, which is at least `since_ns`.
+/// Folds `facts` if more than `files_max` are about files. `scope` makes the scope of a tree from
+/// its time limit, which is at least `since_ns`.
 ///
 /// Returns whether all that was folded is still as its facts have said.
 pub(super) fn fold(
@@ -44,8 +44,8 @@ pub(super) fn fold(
                 .is_some_and(is_plain)
         };
 
-        // A tree with a time limit does not notice new files, but neither a run's own outputs. So it
-        // can stand only for files that exist.
+        // A tree with a time limit does not notice new files, but neither a run's own outputs. So
+        // it can stand only for files that exist.
         let inside = || facts.iter().filter(|(subject, _)| is_inside(subject));
         let has_limit =
             2 * inside().filter(|(it, fact)| is_dated(it, fact)).count() > inside().count();
@@ -71,7 +71,8 @@ pub(super) fn fold(
     is_unchanged
 }
 
-/// Whether a tree among `facts` covers the file at `path`, which was last modified at `modified_ns`.
+/// Whether a tree among `facts` covers the file at `path`, which was last modified at
+/// `modified_ns`.
 pub(super) fn is_covered(facts: &Facts, path: &Path, modified_ns: i64) -> bool {
     // Trees come last.
     let trees = facts.keys().rev().map_while(|subject| match subject {

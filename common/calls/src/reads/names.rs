@@ -34,8 +34,8 @@ impl Names {
         }
     }
 
-    /// The longest of the names that the absolute `path` ends with. A name that leads to a file from the
-    /// working directory means no other.
+    /// The longest of the names that the absolute `path` ends with. A name that leads to a file
+    /// from the working directory means no other.
     pub(super) fn find(&self, path: &PathBytes) -> Option<&PathBytes> {
         if self.all.is_empty() {
             return None;

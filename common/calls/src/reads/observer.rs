@@ -48,7 +48,8 @@ thread_local! {
     /// Whether the interpreter is searching for a module, or reads one's source to show it.
     static IS_SEEKING_CODE: Cell<bool> = const { Cell::new(false) };
 
-    /// The directory of the command that this thread starts next, and of the one that it is starting.
+    /// The directory of the command that this thread starts next, and of the one that it is
+    /// starting.
     static NEXT_DIRECTORY: Cell<Option<ShortPath>> = const { Cell::new(None) };
     static COMMAND_DIRECTORY: Cell<Option<ShortPath>> = const { Cell::new(None) };
 }

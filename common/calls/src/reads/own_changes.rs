@@ -1,6 +1,6 @@
 //! Tells the changes that the calls of a named run have made from those of others, on an embedded
-//! cluster. Its executors add to the [log of the run's start](allhands_store::folder::writes) before
-//! they write a file.
+//! cluster. Its executors add to the [log of the run's start](allhands_store::folder::writes)
+//! before they write a file.
 
 use std::fs::File;
 use std::io::Write;

@@ -1,5 +1,5 @@
-//! Encodes the facts of a call, and checks them. Paths are stored from the working directory, so that
-//! a record also holds for a copy of the project.
+//! Encodes the facts of a call, and checks them. Paths are stored from the working directory, so
+//! that a record also holds for a copy of the project.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -31,8 +31,8 @@ enum Record {
 struct StoredFact {
     subject: Subject,
     state: State,
-    /// Whether the path is stored from the working directory, although the call has named it from the
-    /// root. The call may then mean that very file, wherever it runs.
+    /// Whether the path is stored from the working directory, although the call has named it from
+    /// the root. The call may then mean that very file, wherever it runs.
     was_absolute: bool,
 }
 
@@ -61,7 +61,7 @@ impl fmt::Display for Change {
 
 impl Change {
     fn of(subject: &Subject, state: &State, salt: Salt) -> Self {
-        let path = subject.path().map_or_else(|| Path::new(""), |path| path);
+        let path = subject.path().map_or_else(|| Path::new(""), AsRef::as_ref);
         let path = if path == "" { Path::new(".") } else { path }.display();
 
         Self(match (subject, state) {

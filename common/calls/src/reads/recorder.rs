@@ -38,10 +38,11 @@ pub(super) struct Recorder {
     between_calls: OpenCall,
     /// What the process has read so far, and may have kept.
     earlier: Facts,
-    /// The same for the files that the arguments of the reading call have named, by that name. Only a
-    /// call with the same name can ask for what was kept of them.
+    /// The same for the files that the arguments of the reading call have named, by that name. Only
+    /// a call with the same name can ask for what was kept of them.
     earlier_by_name: BTreeMap<PathBytes, Facts>,
-    /// The strings in the code of an interpreter's calls. Any call may ask for a file that they name.
+    /// The strings in the code of an interpreter's calls. Any call may ask for a file that they
+    /// name.
     constants: Names,
     /// The sources of an interpreter's modules.
     modules: BTreeSet<PathBytes>,

@@ -1,5 +1,5 @@
-//! The recording is process-wide, so whole programs test it: `client/tests/front/cached_reads.rs` and
-//! `python/tests/test_reads.py`. These tests cover the parts that need no observer.
+//! The recording is process-wide, so whole programs test it: `client/tests/front/cached_reads.rs`
+//! and `python/tests/test_reads.py`. These tests cover the parts that need no observer.
 
 use std::fs::{self, File};
 use std::time::{Duration, UNIX_EPOCH};

@@ -1,4 +1,5 @@
-//! The state of all files at and below a path. A tree stands for reads that are not known one by one.
+//! The state of all files at and below a path. A tree stands for reads that are not known one by
+//! one.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -28,8 +29,8 @@ const KEPT_WALKS_MAX: usize = 16;
 pub(super) enum Scope {
     /// A command may have read them: all but virtual environments and build directories.
     Named,
-    /// The call has read too many of them to list. Those that were modified after `until_ns` were not
-    /// among them.
+    /// The call has read too many of them to list. Those that were modified after `until_ns` were
+    /// not among them.
     Read { until_ns: Option<i64> },
     /// The same for the earlier calls of its process.
     ReadEarlier { until_ns: Option<i64> },
@@ -65,7 +66,8 @@ pub(super) fn walk(root: &Path, scope: Scope, moment: Option<u32>) -> Arc<Walk> 
     static KEPT: Mutex<Vec<Arc<Walk>>> = Mutex::new(Vec::new());
     let is_of_tree = |walk: &Walk| walk.root == root && walk.scope == scope;
 
-    // A process would not notice at once either that a file which it has loaded earlier has changed.
+    // A process would not notice at once either that a file which it has loaded earlier has
+    // changed.
     let is_good = |walk: &Walk| {
         moment.is_some() && walk.moment == moment
             || matches!(scope, Scope::ReadEarlier { .. }) && Instant::now() < walk.good_until
@@ -95,7 +97,8 @@ impl Walk {
         let names = digest_of(all().map(|(path, _)| path.as_os_str().as_bytes()));
         let stamps = digest_of(files().map(|(_, version)| version.stamp.to_le_bytes()));
 
-        // Looking at large trees then takes a twentieth of the time, and small ones are always fresh.
+        // Looking at large trees then takes a twentieth of the time, and small ones are always
+        // fresh.
         let spare_time = (20 * begun.elapsed()).saturating_sub(Duration::from_millis(100));
         Self {
             root: root.into(),

@@ -24,8 +24,8 @@ pub(super) static SALT: LazyLock<Salt> =
 /// The names and values of the variables, by their ids.
 type Environment = BTreeMap<u32, (OsString, OsString)>;
 
-/// Whether reading this variable counts. What only describes the process or its machine does not, or
-/// no result would be found from another terminal or worker.
+/// Whether reading this variable counts. What only describes the process or its machine does not,
+/// or no result would be found from another terminal or worker.
 pub(super) fn is_input(name: &[u8], is_interpreter: bool) -> bool {
     // An interpreter's keys have the variables that the user's own code names.
     if is_interpreter {

@@ -1,7 +1,8 @@
 //! Tells whether this process has gone through all its variables, as `std::env::vars` does.
 //!
-//! No function is called for that, so there is none to intercept. Instead, one more variable is set,
-//! whose closing zero is in a page that the process has never touched. `getenv` reads only its name.
+//! No function is called for that, so there is none to intercept. Instead, one more variable is
+//! set, whose closing zero is in a page that the process has never touched. `getenv` reads only its
+//! name.
 
 #![expect(unsafe_code, reason = "std copies the variables that it sets")]
 
@@ -25,8 +26,8 @@ pub(super) fn is_watched(string: *const libc::c_char) -> bool {
 pub struct VariablesWatch(&'static MmapMut);
 
 impl VariablesWatch {
-    /// Starts to watch. Call this once, before other threads may use the variables. Returns `None` if
-    /// that is impossible.
+    /// Starts to watch. Call this once, before other threads may use the variables. Returns `None`
+    /// if that is impossible.
     pub fn start() -> Option<Self> {
         let pages = Box::leak(Box::new(MmapMut::map_anon(2 * page_size()).ok()?));
         // A kernel without huge pages refuses this, and has no need of it.
@@ -37,7 +38,8 @@ impl VariablesWatch {
         string[..text.len()].copy_from_slice(text.as_bytes());
         ADDRESS.store(string.as_ptr().addr(), Ordering::Relaxed);
 
-        // SAFETY: the string ends with a zero and is never freed. No other thread uses the variables.
+        // SAFETY: the string ends with a zero and is never freed. No other thread uses the
+        // variables.
         let is_set = unsafe { libc::putenv(string.as_mut_ptr().cast()) } == 0;
         let watch = is_set.then_some(Self(pages))?;
         watch.take_was_read();

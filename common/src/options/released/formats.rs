@@ -218,8 +218,8 @@ pub(super) const LOG_LEVELS: Format<Option<LogLevels>> = Format {
     },
 };
 
-/// `SCOPE MODULE OFFSET ARGUMENTS LABEL`. The arguments are in hexadecimal, and a reference to a blob
-/// begins with `@`.
+/// `SCOPE MODULE OFFSET ARGUMENTS LABEL`. The arguments are in hexadecimal, and a reference to a
+/// blob begins with `@`.
 pub(super) const INITIALIZER: Format<Option<Initializer>> = Format {
     read: |text| {
         let [scope, module, offset, arguments, label] = words(text)?;

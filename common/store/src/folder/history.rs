@@ -249,7 +249,8 @@ fn skippable_frame(contents: &[u8]) -> Vec<u8> {
     [&SKIPPABLE_MAGIC[..], &(contents.len() as u32).to_le_bytes(), contents].concat()
 }
 
-/// Decodes the list in the frame that begins `rest`. It is empty if the sender has had no such frame.
+/// Decodes the list in the frame that begins `rest`. It is empty if the sender has had no such
+/// frame.
 fn take_skippable_frame<T: DeserializeOwned>(rest: &mut &[u8]) -> io::Result<Vec<T>> {
     let split = rest.strip_prefix(&SKIPPABLE_MAGIC).and_then(|frame| {
         let (length, rest) = frame.split_first_chunk()?;

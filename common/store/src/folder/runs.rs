@@ -1,8 +1,9 @@
 //! Lets a named run resume although it has changed the folder that it reads.
 //!
-//! A result is used only if the files that its call has read are unchanged, or if the folder's digest
-//! is. So the program records the folder as the run first found it, its *origin*, and logs what tasks
-//! write. A later start uses the origin's digest again if the logs explain every difference.
+//! A result is used only if the files that its call has read are unchanged, or if the folder's
+//! digest is. So the program records the folder as the run first found it, its *origin*, and logs
+//! what tasks write. A later start uses the origin's digest again if the logs explain every
+//! difference.
 //!
 //! ```text
 //! DIR/RUN-NUMBER/origin         the hash of each file

@@ -40,8 +40,8 @@ static COPIES: Mutex<Queue> = Mutex::new(Queue::new(COPIES_BYTES_MAX));
 static OPEN_FILES: Mutex<Queue> = Mutex::new(Queue::new(OPEN_FILES_BYTES_MAX));
 static SNAPSHOTS: Mutex<Queue> = Mutex::new(Queue::new(SNAPSHOTS_BYTES_MAX));
 
-/// The path, inode, size, times and hash of a version. Tasks choose the modification time, and inodes
-/// are reused, so it takes the time of change too.
+/// The path, inode, size, times and hash of a version. Tasks choose the modification time, and
+/// inodes are reused, so it takes the time of change too.
 type Key = (OsString, u64, u64, [(i64, i64); 2], Option<u64>);
 
 #[derive(Debug, Clone)]

@@ -121,8 +121,8 @@ impl ScannedFile {
         Duration::new(self.ctime.0.max(0) as u64, self.ctime.1 as u32)
     }
 
-    /// The ctime, with nanoseconds that also depend on the inode. Two files that were written in one
-    /// tick of the clock then differ in it.
+    /// The ctime, with nanoseconds that also depend on the inode. Two files that were written in
+    /// one tick of the clock then differ in it.
     pub(crate) fn distinct_change_time(&self) -> FileTime {
         let [a, b, c, d, ..] = digest(&(self.ctime, self.inode, self.fresh_hash));
         let nanoseconds = u32::from_le_bytes([a, b, c, d]) % 1_000_000_000;

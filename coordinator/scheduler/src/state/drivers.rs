@@ -1,8 +1,8 @@
-//! [Drivers](allhands_common::wire::driver): which credential of each is valid, what its program has
-//! printed, and which jobs that program has opened.
+//! [Drivers](allhands_common::wire::driver): which credential of each is valid, what its program
+//! has printed, and which jobs that program has opened.
 //!
-//! Those jobs are *parts* of the driver's job. They are scheduled like any others, but are cancelled
-//! with it, and people see their tasks as its own.
+//! Those jobs are *parts* of the driver's job. They are scheduled like any others, but are
+//! cancelled with it, and people see their tasks as its own.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;

@@ -83,8 +83,8 @@ impl Lookup {
         let (head, outcome) = reader
             .get(&key, &mut buffer)
             .filter(|(head, _)| is_young_enough(caching, head, now_ms))?;
-        // Only an executor checks what a call has read. And an imported result may have output files,
-        // which only the result of a batch writes.
+        // Only an executor checks what a call has read. And an imported result may have output
+        // files, which only the result of a batch writes.
         if ResultRefs::decode_with_outputs(outcome.blob_refs).is_ok_and(|(_, it)| !it.is_empty()) {
             return None;
         }

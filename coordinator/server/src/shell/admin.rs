@@ -135,7 +135,8 @@ impl Shell {
                 AdminResponse::Refused("this request is retired: upgrade the command".into())
             }
 
-            // A leader passes these to `trust.rs` and to the cache, so only a follower gets them here.
+            // A leader passes these to `trust.rs` and to the cache, so only a follower gets them
+            // here.
             AdminRequest::ChangeTrust(_)
             | AdminRequest::Cache(_)
             | AdminRequest::CacheOfOwner { .. }

@@ -363,7 +363,8 @@ pub(super) fn has_set_time(stat: &Metadata) -> bool {
     (stat.mtime(), stat.mtime_nsec()) != (stat.ctime(), stat.ctime_nsec())
 }
 
-/// Lists all files and directories under the output paths. One that its owner may not list is opened.
+/// Lists all files and directories under the output paths. One that its owner may not list is
+/// opened.
 fn list_outputs(layout: &Layout, root: &Path) -> io::Result<SortedMap<PathBuf, Metadata>> {
     let mut all = SortedMap::new();
     let mut unseen = layout.outputs.clone();

@@ -36,8 +36,8 @@ pub(super) struct OutputTracker {
     pub(super) inheritance: Option<Inheritance>,
     placements: Placements,
     umask: u16,
-    /// The SQLite databases to which earlier tasks have left a connection. New connections share its
-    /// index, and so would miss any change.
+    /// The SQLite databases to which earlier tasks have left a connection. New connections share
+    /// its index, and so would miss any change.
     connected_databases: SortedSet<PathBuf>,
     /// Whether one of those has changed, so that this process should run no further task.
     pub(super) is_spoiled: bool,

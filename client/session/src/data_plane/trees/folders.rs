@@ -171,7 +171,8 @@ impl NamedPaths {
         stored_outputs().extend(outputs);
     }
 
-    /// Takes a snapshot of the paths, and names it in the surroundings of a batch for a remote cluster.
+    /// Takes a snapshot of the paths, and names it in the surroundings of a batch for a remote
+    /// cluster.
     ///
     /// # Errors
     /// A file or directory cannot be read, or a path cannot be an output.
@@ -229,8 +230,8 @@ impl NamedPaths {
         Inputs { named_paths, outputs_digest, ..Inputs::default() }
     }
 
-    /// A digest of the paths and contents of the files that tasks read, as the keys of releases up to
-    /// 0.1.5 have it. Blocks while it reads them.
+    /// A digest of the paths and contents of the files that tasks read, as the keys of releases up
+    /// to 0.1.5 have it. Blocks while it reads them.
     ///
     /// # Errors
     /// A file or directory cannot be read.
@@ -238,9 +239,9 @@ impl NamedPaths {
         Ok(self.contents(check).map_err(to_error)?.digest)
     }
 
-    /// Begins the log of the run `name`, if its tasks can change the files that they read. Its digest
-    /// is like [`Self::digest`], but without what earlier starts have written, and without changes to
-    /// an interpreter's shared `script`. The log must be kept until the run ends.
+    /// Begins the log of the run `name`, if its tasks can change the files that they read. Its
+    /// digest is like [`Self::digest`], but without what earlier starts have written, and without
+    /// changes to an interpreter's shared `script`. The log must be kept until the run ends.
     ///
     /// # Errors
     /// A file or directory cannot be read.
@@ -358,8 +359,8 @@ impl SharedVersion {
         let shared = SortedSet::from_iter(PathBytes::to_paths(shared));
         let (folder, version) = version_of(&spec.options)?;
 
-        // A stored result is checked against the files that it removes, unless it is of a release up
-        // to 0.1.5. There, only the keys of Python's cached tasks have not covered the folder.
+        // A stored result is checked against the files that it removes, unless it is of a release
+        // up to 0.1.5. There, only the keys of Python's cached tasks have not covered the folder.
         let caching = spec.policy.caching.as_ref().filter(|_| SCRIPT.get().is_some());
         let may_be_stale = caching.is_some_and(|it| !it.namespace.starts_with(RUN_PREFIX));
         Some(Self { folder, version, shared, may_be_stale })

@@ -1,5 +1,5 @@
-//! Notices files that the iterator of a `Parallel` writes. Its tasks see the folder as it was before,
-//! so they would miss a new file, and silently read the old contents of another.
+//! Notices files that the iterator of a `Parallel` writes. Its tasks see the folder as it was
+//! before, so they would miss a new file, and silently read the old contents of another.
 
 use std::cell::LazyCell;
 use std::os::unix::fs::MetadataExt;
@@ -18,8 +18,8 @@ use crate::warning_queue;
 
 static RUNS: Mutex<Vec<Weak<LateFiles>>> = Mutex::new(Vec::new());
 
-/// Warns once for each folder, and only if a worker has a copy of it. Workers that use the folder in
-/// place see every change.
+/// Warns once for each folder, and only if a worker has a copy of it. Workers that use the folder
+/// in place see every change.
 #[derive(Debug, Default)]
 pub(super) struct LateFileWarning {
     path: OnceLock<PathBuf>,

@@ -34,6 +34,8 @@ pub(super) struct OpenCall {
     written: BTreeSet<PathBytes>,
     /// Those among them that have kept contents from before the call.
     edited: BTreeSet<PathBytes>,
+    /// Those that it has missed before, as one does a download, and whether it has read them since.
+    supplied: BTreeMap<PathBytes, bool>,
     removed: BTreeSet<PathBytes>,
     made_directories: BTreeSet<PathBytes>,
     /// The files that it has given to commands or links.
@@ -103,6 +105,7 @@ impl OpenCall {
             facts: Facts::new(),
             written: BTreeSet::new(),
             edited: BTreeSet::new(),
+            supplied: BTreeMap::new(),
             removed: BTreeSet::new(),
             made_directories: BTreeSet::new(),
             passed: BTreeSet::new(),
@@ -139,6 +142,9 @@ impl OpenCall {
             _ => subject.path().is_some_and(|path| self.has_made(path)),
         };
         if is_own_work {
+            if let Some(is_read) = subject.path().and_then(|path| self.supplied.get_mut(path)) {
+                *is_read |= fact.is_opened;
+            }
             return false;
         }
 
@@ -188,7 +194,9 @@ impl OpenCall {
         let subject = Subject::File(path.clone());
         let stays = self.facts.get(&subject).is_some_and(|fact| is_read(path, fact));
         if !stays && !self.appended.contains(path) {
-            self.facts.remove(&subject);
+            if self.facts.remove(&subject).is_some_and(|fact| fact.state == State::Missing) {
+                self.supplied.insert(path.clone(), false);
+            }
             self.facts.remove(&Subject::Link(path.clone()));
 
             // A hit must not remove a file that has come since.
@@ -254,6 +262,8 @@ impl EndedCall {
         for (subject, fact) in std::mem::take(&mut call.facts) {
             settled.add_own(&call, subject, fact);
         }
+        settled.add_supplied_files(&call);
+
         let scope = |until_ns| Scope::Read { until_ns };
         let limit = folding::OWN_FILES_MAX;
         if !folding::fold(&mut settled.record, limit, scope, i64::MIN, circumstances) {
@@ -349,6 +359,17 @@ impl SettledCall<'_> {
             _ => {}
         }
         self.record.insert(subject, fact);
+    }
+
+    /// The next time, the call would find these files, and read what the user has made of them.
+    fn add_supplied_files(&mut self, call: &OpenCall) {
+        for (path, _) in call.supplied.iter().filter(|(_, is_read)| **is_read) {
+            let subject = Subject::File(path.clone());
+            let state = subject.look(true, *SALT, self.circumstances);
+            if let State::Contents { digest: Some(digest), .. } = state {
+                self.record.insert(subject, State::Made(digest).into());
+            }
+        }
     }
 
     /// A directory counts whole, unless it has changed while the call ran: then it is for outputs.

@@ -27,7 +27,8 @@ fn copy_for_program(leader: &mut Leader) -> Vec<Action> {
     leader.client(FromClient::Keep { blobs: vec![keep], is_complete: false })
 }
 
-/// Worker 1 runs the first task, and is lost after `order_copy` has made worker 2 fetch its archive.
+/// Worker 1 runs the first task, and is lost after `order_copy` has made worker 2 fetch its
+/// archive.
 fn with_interrupted_copy(order_copy: fn(&mut Leader) -> Vec<Action>) -> Leader {
     let mut leader = cluster();
     let (_, run) = only_run(&leader.kept(0, 1, &[]));

@@ -29,8 +29,8 @@ impl Load {
         reads::begin(call_id(current.id()), &self.options().inputs);
     }
 
-    /// Readies a recorded task for its call. Returns how it ends, if it need not be called since its
-    /// stored result still holds.
+    /// Readies a recorded task for its call. Returns how it ends, if it need not be called since
+    /// its stored result still holds.
     #[cold]
     pub(super) fn check_stored_result(
         &self,

@@ -91,8 +91,8 @@ pub(in crate::run) fn has_only_submitted() -> bool {
         && with_task(|guard| is_unread(&guard.state.calls)).unwrap_or(false)
 }
 
-/// Asks for the outcome of a call that may return an execution. Only that has the record of what the
-/// call has read, and whoever follows the execution passes over it.
+/// Asks for the outcome of a call that may return an execution. Only that has the record of what
+/// the call has read, and whoever follows the execution passes over it.
 pub(crate) fn watch_forwarder(promise: &Arc<Promise>) -> Result<(), TaskCallError> {
     promise.request();
     with_task(|guard| guard.state.calls.forwarders.push(Arc::clone(promise)))?;
