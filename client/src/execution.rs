@@ -21,7 +21,7 @@ pub(crate) mod fill;
 mod future;
 pub(crate) mod handle;
 mod many;
-pub(crate) mod outcome;
+mod outcome;
 pub(crate) mod reading;
 mod send;
 pub(crate) mod stale;

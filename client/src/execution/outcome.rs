@@ -29,6 +29,7 @@ use super::delivery;
 use super::reading::{Reading, poll_latest_outcome};
 use super::{Execution, UntypedExecution, type_probe};
 use crate::error::{TaskError, TaskErrorKind, batch_end_error};
+use crate::function::entry::EXECUTION_TYPE_PREFIX;
 use crate::function::entry::{self, Entry};
 use crate::payload::shape::{self, Shape};
 use crate::payload::{Codec, DecodeFn, Decoder, decoded_result};
@@ -50,9 +51,6 @@ impl OutcomeBytes {
         }
     }
 }
-
-/// The prefix of the type name of an `Execution`.
-pub(crate) const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
 
 /// The timeout for fetching a resident value, which is held in the memory of two workers. It leaves
 /// time for both direct connections to fail, and then for a fetch through the leader.

@@ -31,7 +31,6 @@ use thiserror::Error;
 
 use crate::elf_image::{ElfImage, SegmentPermission};
 use crate::error::NotInExecutable;
-use crate::execution::outcome::EXECUTION_TYPE_PREFIX;
 use crate::function::predicate::{self, Predicate, RetryWhen};
 use crate::function::registry::{Task, state_of};
 use crate::function::{Args, BadArgument, CapturesNothing, Function, NoCapture, Ret};
@@ -258,6 +257,9 @@ impl Callable for Entry {
         }
     }
 }
+
+/// The prefix of the type name of an `Execution`.
+pub(crate) const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
 
 impl promise::Function for Entry {
     fn result_type_name(&self) -> &'static str {

@@ -2,15 +2,15 @@
 //! inherit.
 
 mod call;
+mod of_commands;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use allhands_common::net::random;
 use allhands_common::path::PathBytes;
 use allhands_os::sync::Mutex;
-use allhands_store::digests::Version;
 use rustix::fs::FileType;
 
 pub(super) use self::call::EndedCall;
@@ -22,7 +22,7 @@ use super::names::Names;
 use super::observer::{self, Event, PathEvent, Thread, Use};
 use super::trees::Scope;
 use super::variables::{self, SALT};
-use super::{CallId, Circumstances, IS_BROKEN, PROCESS, commands, databases, folding};
+use super::{CallId, Circumstances, IS_BROKEN, PROCESS, databases, folding};
 
 static PROCESS_ID: Mutex<Digest> = Mutex::new([0; 16]);
 
@@ -206,13 +206,8 @@ impl Recorder {
             Use::Examined if self.modules.contains(&path) => {}
             Use::Examined | Use::Opened => {
                 // The call may have asked where the link leads.
-                let link = (how == Use::Examined).then(|| link_state(&path));
-                if let Some(link) = link.filter(|link| *link != State::Missing) {
-                    self.add(
-                        Subject::Link(path.clone()),
-                        Fact { was_absolute, ..link.into() },
-                        None,
-                    );
+                if how == Use::Examined {
+                    self.add_link(&path, was_absolute);
                 }
 
                 // Libraries resolve the path of their installation, which differs between workers.
@@ -221,28 +216,15 @@ impl Recorder {
                 }
             }
             Use::Resolved => {
-                for link in links_on_the_way(&path).into_iter().filter(|it| observer::is_users(it))
-                {
-                    let fact = Fact { was_absolute, ..link_state(&link).into() };
-                    self.add(Subject::Link(PathBytes::new(link)), fact, None);
+                for link in links_on_the_way(&path).iter().filter(|it| observer::is_users(it)) {
+                    self.add_link(link, was_absolute);
                 }
             }
             Use::Edited if fact.unhashed.is_some() => {
-                self.running().for_each(|call| call.note_edit(&path))
+                self.running().for_each(|call| call.note_edit(&path));
             }
             Use::Edited => {}
-            Use::Passed if fact.state == State::Directory => {
-                for call in self.running() {
-                    call.passed_directories.insert(path.clone(), was_absolute);
-                }
-            }
-            Use::Passed => {
-                if let Some(script) = commands::script_text(&path) {
-                    self.on_script(&script);
-                }
-                self.add(Subject::File(path.clone()), fact, None);
-                self.running().for_each(|call| _ = call.passed.insert(path.clone()));
-            }
+            Use::Passed => self.on_passed(&path, fact),
             Use::Appended if self.is_sent(&path) => {
                 self.add(Subject::File(path.clone()), fact, None);
                 self.running().for_each(|call| _ = call.appended.insert(path.clone()));
@@ -261,75 +243,14 @@ impl Recorder {
         }
     }
 
-    /// The command may be a process of a pool, which runs more of the call's own code.
-    fn on_command(&mut self) {
-        self.running().for_each(|call| call.has_started_command = true);
-
-        let named = self.constants.iter().filter(|path| path.is_absolute());
-        for path in named.cloned().collect::<Vec<_>>() {
-            self.add_mentioned_file(path);
-        }
-    }
-
-    fn on_script(&mut self, script: &[u8]) {
-        self.add_variables_of(script);
-
-        let here = std::env::current_dir().unwrap_or_default();
-        for word in commands::words(script) {
-            self.add_mentioned_file(PathBytes::new(PathBuf::from_iter(
-                here.join(word).components(),
-            )));
-        }
-    }
-
-    /// Counts a file that a command may have read, unless it may as well have written it.
-    fn add_mentioned_file(&mut self, path: PathBytes) {
-        let begun_ns = self.running().map(|call| call.begun_ns).min().unwrap_or(i64::MAX);
-        let is_input = |it: &Version| it.kind == FileType::RegularFile && it.modified_ns < begun_ns;
-
-        if let Some(version) = Version::of(&*path).ok().filter(is_input)
-            && observer::is_users(&path)
-            && !self.modules.contains(&path)
-        {
-            let seen = Some(version.into());
-            self.on_path(PathEvent {
-                how: Use::Opened,
-                path,
-                was_absolute: false,
-                seen,
-                thread: None,
-            });
-        }
-    }
-
-    fn on_code_word(&mut self, word: &[u8]) {
-        self.add_variables_of(word);
-
-        let here = std::env::current_dir().unwrap_or_default();
-        for path in commands::matched_paths(word, &here).iter().filter(|it| observer::is_users(it))
-        {
-            // A file that appears beside the matches may match too.
-            for (how, path) in
-                [(Use::Passed, &**path), (Use::Listed, path.parent().unwrap_or(path))]
-            {
-                let seen = Version::of(path).ok().map(Into::into);
-                let was_absolute = word.starts_with(b"/");
-                self.on_path(PathEvent {
-                    how,
-                    path: PathBytes::new(path),
-                    was_absolute,
-                    seen,
-                    thread: None,
-                });
-            }
-        }
-    }
-
-    /// Counts the variables that a command's `code` may read.
-    fn add_variables_of(&mut self, code: &[u8]) {
-        let names = commands::variable_names(code).into_iter();
-        for id in names.filter(|name| variables::is_input(name, true)).map(variables::id_of) {
-            self.add(Subject::Variable(id), variables::state_now(id, *SALT).into(), None);
+    fn add_link(&mut self, path: &Path, was_absolute: bool) {
+        let state = link_state(path);
+        if state != State::Missing {
+            self.add(
+                Subject::Link(PathBytes::new(path)),
+                Fact { was_absolute, ..state.into() },
+                None,
+            );
         }
     }
 
