@@ -296,6 +296,7 @@ def test_moved_project_keeps_its_results_and_a_copy_with_other_files_does_not(pr
     assert [one[:1] for one in start("third")] == [b"7", b"7"]
 
 
+@pytest.mark.nightly
 def test_many_files_are_folded_and_still_noticed(starts):
     starts.write(**{f"parts__{number}_txt": "1" for number in range(5000)})
     script = """
@@ -381,7 +382,7 @@ def test_workers_check_the_files_that_they_are_sent_or_lack(request, starts, pro
     assert start(ALLHANDS_FILES=".").startswith("7 ")
 
 
-@pytest.mark.gate
+@pytest.mark.gate(outputs="out")
 @pytest.mark.parametrize("outputs", ["", "out"])
 def test_result_does_not_depend_on_where_a_worker_has_its_python(project, relocating, outputs):
     script = """
@@ -416,6 +417,7 @@ def test_stored_result_never_removes_a_file_that_its_call_has_not_seen(project, 
 CACHED_LOAD = "import functools\n@functools.cache\ndef load(path): return open(path).read()\n"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("script", "changed"),
     [
