@@ -5,5 +5,6 @@ use std::io::Write;
 
 /// Prints `text`. Write errors are ignored: a closed standard error must not fail a call.
 pub fn notice(text: impl Display) {
-    _ = writeln!(std::io::stderr(), "allhands: {text}");
+    // Tasks share the stream, and could print between two writes.
+    _ = std::io::stderr().write_all(format!("allhands: {text}\n").as_bytes());
 }

@@ -1,6 +1,7 @@
 //! Calls functions that read files, variables and the command line: cached, in a named run, and
 //! plainly. `--cfg edited` stands for an edit to a constant.
 
+use std::io::Write;
 use std::process::Command;
 use std::sync::LazyLock;
 use std::{env, fs};
@@ -31,6 +32,11 @@ fn forward(steps: u32) -> Execution<String> {
         0 => echo::submit(read("forwarded")).unwrap(),
         _ => forward::submit(steps - 1).unwrap().flatten(),
     }
+}
+
+/// One write keeps the lines of two processes apart.
+fn announce(what: &str) {
+    std::io::stderr().write_all(format!("computes {what}\n").as_bytes()).unwrap();
 }
 
 fn plain(what: &str) -> String {
@@ -64,13 +70,13 @@ fn plain(what: &str) -> String {
 
 #[allhands::task(cache)]
 fn cached(what: &str) -> String {
-    eprintln!("computes {what}");
+    announce(what);
     plain(what)
 }
 
 #[allhands::task]
 fn of_run(what: &str) -> String {
-    eprintln!("computes {what}");
+    announce(what);
     plain(what)
 }
 
