@@ -545,3 +545,24 @@ def test_file_that_a_call_makes_if_it_is_missing_may_be_removed_but_not_edited(s
 
     starts.write(rate_txt="7")
     assert (starts.run(), starts.values()) == ([1] * 3, ["7"])
+
+
+def test_strings_count_for_each_function_behind_one_decorator(program, project):
+    script = """
+        import functools, os, allhands
+        def logged(function): return functools.wraps(function)(lambda x: function(x))
+        @functools.cache
+        def load(path): return open(path).read()
+        @allhands.Memory("cache").cache
+        @logged
+        def first(x): return x
+        @allhands.Memory("cache").cache
+        @logged
+        def second(x): return load(x) + load("a.txt")
+        first(os.urandom(8))
+        print(second("a.txt"), second("b.txt"))
+    """
+    (project / "b.txt").write_text("b")
+    for text in "12":
+        (project / "a.txt").write_text(text)
+        assert program(script).stdout == f"{text}{text} b{text}\n"

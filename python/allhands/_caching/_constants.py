@@ -7,7 +7,7 @@ that the call starts may run that code unobserved.
 
 import weakref
 from contextlib import suppress
-from types import CodeType, FunctionType
+from types import FunctionType
 from typing import Any
 
 from allhands import _reads
@@ -15,16 +15,17 @@ from allhands._caching._graph import Graph
 from allhands._caching._keys import unwrapped
 from allhands._wrapper import Applied
 
-_searched: weakref.WeakSet[CodeType] = weakref.WeakSet()
+#: Their code would not tell them apart: all functions behind one decorator share it.
+_searched: weakref.WeakSet[FunctionType] = weakref.WeakSet()
 
 
 @_reads.unobserved
 def new_words(function: Any) -> frozenset[str]:
     """The strings and names in all code that `function` reaches, unless it was searched before."""
     function = unwrapped(function.args[0] if type(function) is Applied else function)[0]
-    if type(function) is not FunctionType or function.__code__ in _searched:
+    if type(function) is not FunctionType or function in _searched:
         return frozenset()
-    _searched.add(function.__code__)
+    _searched.add(function)
 
     graph = Graph(skips_data=True)
     with suppress(Exception):

@@ -340,7 +340,7 @@ class Graph:
             self.holdings.caches.append(namespace[name])
 
     def _add_surroundings(self) -> None:
-        """Add the command line if the code reads it, and the variables that it names."""
+        """Add the time zone and command line if the code reads them, and the variables it names."""
         zone = posix.environ.get(b"TZ")
         if zone and any(not _ZONE_READERS.isdisjoint(words) for words in self._words):
             self.parts["input zone"] = digest_of(zone)
