@@ -8,6 +8,7 @@
 //! so to run the daemons of the cluster that it measures.
 
 mod args;
+mod complaints;
 mod coordinator;
 mod directory;
 mod exit;

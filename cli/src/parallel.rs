@@ -23,6 +23,7 @@ mod report;
 mod requirements;
 pub(crate) mod scan;
 pub(crate) mod script_variables;
+pub(crate) mod scripts;
 mod shell;
 mod task;
 

@@ -534,6 +534,9 @@ def is_withheld(name: bytes) -> bool:
 def note_miss(path: str, is_read: bool) -> None:
     """Record that the user's code has not found this file, when it has read or checked it."""
 
+def note_inspection(path: str) -> None:
+    """Record that the user's code has found this file empty, or reads what it appends to."""
+
 def may_have_written() -> bool:
     """Whether the running task may have changed a file that it sends back."""
 

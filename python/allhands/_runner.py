@@ -232,6 +232,10 @@ class _Runner:
         assert self._current_batch is not None
         return self._finish(self._current_batch, result, has_returned)
 
+    def finish_files(self) -> None:
+        """Called by Rust after a call of a `Parallel` or `map` that may have written a file."""
+        _workspace.finish_files()
+
     def forget(self, batch: bytes) -> None:
         """Drop the function and data that the calls of a finished `Parallel` or `map` shared."""
         loaded = self._batches.pop(batch, None)

@@ -70,6 +70,11 @@ pub(crate) fn note_miss(path: PathBuf, is_read: bool) {
 }
 
 #[pyfunction]
+pub(crate) fn note_inspection(path: PathBuf) {
+    workspace::note_inspection(&path);
+}
+
+#[pyfunction]
 pub(crate) fn may_have_written() -> bool {
     workspace::may_have_written()
 }

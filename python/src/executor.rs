@@ -140,7 +140,7 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
     let batch = interpreter::batch();
     let status = Python::attach(|py| {
         if let Some((function, arguments)) = ready_call(py, batch, strings) {
-            return run_ready(&function, arguments, out);
+            return run_ready(&function, arguments, out).inspect(|_| finish_files(py));
         }
         READY.take();
         // Decoding may fetch arrays, so the GIL is released meanwhile.
@@ -163,7 +163,9 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
             }
         };
         let batch = PyBytes::new(py, &batch.unwrap_or_default());
-        match runner(py).call_method1(intern!(py, "run_row"), (batch, row))?.extract()? {
+        let output = runner(py).call_method1(intern!(py, "run_row"), (batch, row))?;
+        finish_files(py);
+        match output.extract()? {
             RunnerOutput::Plain((value,)) => {
                 flush_std_streams(py);
                 write_outcome(Ok(value), true, out)
@@ -258,6 +260,14 @@ fn write_outcome<'py>(
 /// that are mapped in place.
 fn check_shared_files() {
     interpreter::lend_context::<Vec<Parcel>>();
+}
+
+/// Has the rows of a task written that are still in the buffer of an open file.
+#[inline]
+fn finish_files(py: Python<'_>) {
+    if interpreter::workspace::may_have_written() {
+        _ = runner(py).call_method0(intern!(py, "finish_files"));
+    }
 }
 
 /// Flushes stdout and stderr, so that a task's output precedes its result, even a partial line.

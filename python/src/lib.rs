@@ -49,7 +49,8 @@ mod _native {
     use crate::environment::{
         add_module, assigned, assignments, become_template, enter_view, fail_at_exit,
         follow_loader, is_of_machine, is_withheld, may_have_written, named_by_variables,
-        note_initialized, note_miss, note_variable, observe_program, take_warnings, umask,
+        note_initialized, note_inspection, note_miss, note_variable, observe_program,
+        take_warnings, umask,
     };
     #[pymodule_export]
     use crate::execution::{Execution, TentativeRead, Watch};

@@ -103,3 +103,80 @@ def test_call_sees_what_the_iterator_has_written_before_it(laptop):
     """
     for word in "new", "again":
         assert laptop.run(text.replace("WORD", word)) == f"{word}\n"
+
+
+@pytest.fixture(params=["dev", "relocating"])
+def sharing_laptop(project, request, monkeypatch):
+    monkeypatch.setenv("ALLHANDS_SHARE", ".")
+    return Laptop(project, request.getfixturevalue(request.param).directory)
+
+
+@pytest.mark.gate
+def test_rows_in_the_buffer_of_a_file_that_stays_open_come_back(laptop):
+    laptop.write("rows.py", "import functools\nfile = functools.cache(lambda: open('rows', 'a'))")
+    laptop.run("""
+        import allhands, rows
+        allhands.Parallel(2)(allhands.delayed(lambda n: print(n, file=rows.file()))(n) for n in range(50))
+    """)
+    assert sorted(map(int, (laptop.project / "rows").read_text().split())) == list(range(50))
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "file = open('rows', 'a'); file.write('row' if file.tell() else 'header')",
+        "file = open('rows', 'a+'); file.seek(0); file.write('row' if file.read() else 'header')",
+        "file = open('rows', 'a'); file.write('row' if os.path.getsize('rows') else 'header')",
+        "with zipfile.ZipFile('rows', 'a') as archive: archive.writestr(str(n), '')",
+        "open('rows', 'x').close()",
+    ],
+)
+def test_write_that_depends_on_the_first_of_its_file_conflicts(sharing_laptop, statement):
+    error = sharing_laptop.fail(f"""
+        import os, zipfile, allhands
+        def work(n):
+            {statement}
+        allhands.Parallel(2, batch_size=1)(map(allhands.delayed(work), range(4)))
+    """)
+    assert "Give each task a file of its own" in error
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "open('rows', 'a+').write('.')",
+        "os.path.exists('rows'); open('rows', 'a').write('.')",
+        "open('rows', 'a').write('.'); assert open('rows', 'a').tell()",
+        "os.system('printf . >>rows')",
+    ],
+)
+def test_appends_that_depend_on_nothing_are_joined(sharing_laptop, statement):
+    sharing_laptop.write("rows", "")
+    sharing_laptop.run(f"""
+        import os, allhands
+        def work(n):
+            {statement}
+        allhands.Parallel(2, batch_size=1)(map(allhands.delayed(work), range(4)))
+    """)
+    assert (sharing_laptop.project / "rows").read_text() == "...."
+
+
+def test_equal_appends_of_subprocesses_are_joined_or_conflict(sharing_laptop):
+    printed = sharing_laptop.run("""
+        import subprocess, allhands
+        def work():
+            subprocess.run(["tee", "-a", "rows"], input=b".", stdout=subprocess.DEVNULL)
+        with allhands.Executor(2) as pool:
+            futures = [pool.submit(work) for _ in range(8)]
+            print([future.exception() for future in futures].count(None))
+    """)
+    assert int(printed) == len((sharing_laptop.project / "rows").read_text())
+
+
+def test_second_run_may_write_the_same_script_again(laptop):
+    for _ in range(2):
+        laptop.run("""
+            import pathlib, allhands
+            allhands.task(pathlib.Path("job.sh").write_text)("echo")
+        """)
+    assert (laptop.project / "job.sh").read_text() == "echo"

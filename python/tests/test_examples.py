@@ -95,9 +95,8 @@ def test_tasks_can_be_submitted_from_daemonic_processes(project):
 
 
 @pytest.mark.remote
-def test_airflow_example_warns_of_the_files_that_workers_lack(project):
-    warned = run_tasks_of_the_dag(project).stderr
-    assert re.search(r"looked for inbox/[a-d], .* ALLHANDS_SHARE=\.\n", warned)
+def test_airflow_example_needs_no_setting_for_its_files(project):
+    assert run_tasks_of_the_dag(project).stdout.splitlines() == DAG_OUTPUT
 
 
 @pytest.mark.heavy

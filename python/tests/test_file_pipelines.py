@@ -89,9 +89,12 @@ def test_change_by_the_program_counts_once_the_execution_has_arrived(laptop):
 
 
 def test_unordered_stages_conflict(laptop):
+    laptop.write("note", "old")
     text = """
+        def extend(text):
+            write("note", read("note") + text)
         def build():
-            both = [task(write).submit("note", text) for text in "ab"]
+            both = [task(extend).submit(text) for text in "ab"]
             return task(read, wait=True).submit("note", *both)
         try:
             task(build)().result()
@@ -145,20 +148,19 @@ def test_removals_and_renames_come_back_but_spare_what_tasks_have_not_seen(lapto
     assert run(laptop, text, warning="allhands originals") == "done done/a mixed mixed/.env\n"
 
 
-def test_stored_removal_spares_a_newer_file(laptop):
+def test_stored_removal_is_not_applied_to_a_newer_file(laptop):
     laptop.write("letter", "old")
     text = """
         cache = allhands.Cache(namespace=os.urandom(8).hex())
-        consume = task(lambda: os.remove("letter"), cache=cache)
-        consume()
+        consume = task(lambda: (os.remove("letter"), os.urandom(8)), cache=cache)
+        first = consume()
         assert not os.path.exists("letter")
         removed_by = time.time()
         while not os.path.exists("letter") or os.stat("letter").st_ctime <= removed_by:
             write("letter", "new")
-        consume()
-        print(read("letter"))
+        print(consume() == first, os.path.exists("letter"))
     """
-    assert run(laptop, text, warning="has changed since the call") == "new\n"
+    assert run(laptop, text, warning="`letter` has appeared") == "False False\n"
 
 
 def test_private_file_stays_private(laptop):

@@ -115,7 +115,8 @@ assert open("out/file").read() == "whole"
 def test_task_that_fills_every_disk_fails_with_the_reason(small, program):
     text = "print(allhands.Executor().submit(output).exception(), os.listdir('out'))"
     printed = program(HEAD + text, ALLHANDS_CLUSTER=small).stdout
-    assert all(part in printed for part in ("disk was full", "No space left", "4 times", "[]"))
+    parts = "disk was full", "No space left", "4 times", "[]"
+    assert all(part in printed for part in parts), printed
 
 
 def test_other_full_device_is_the_error_of_the_task(small, program):

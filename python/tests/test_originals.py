@@ -21,6 +21,24 @@ def query(text):
         return database.execute(text).fetchall()
 """
 
+#: Has the user `edit` after a task has done its `work`, and before it ends. Returns its exception.
+OVERLAP = """
+    import time
+    def wait_for(name):
+        while not Path("{0}", name).exists():
+            time.sleep(0.01)
+    def overlap(work, edit):
+        def slow():
+            work()
+            Path("{0}", "worked").touch()
+            wait_for("edited")
+        running = task(slow).submit()
+        wait_for("worked")
+        edit()
+        Path("{0}", "edited").touch()
+        return running.exception()
+"""
+
 
 @pytest.fixture(params=["dev", "relocating"])
 def laptop(project, request, monkeypatch):
@@ -108,22 +126,15 @@ def test_file_that_another_process_writes_fails_the_task_which_then_changes_noth
     assert run(laptop, text) == "True input log program.py\nline\n"
 
 
-def test_file_that_the_user_removes_during_a_task_does_not_come_back(laptop):
-    laptop.write("log", "old")
+def test_file_that_the_user_removes_during_a_task_does_not_come_back(laptop, tmp_path):
+    laptop.write("notes", "old")
     text = """
-        def append():
-            with open("log", "a") as log:
-                log.write("task")
-        def calls():
-            yield delayed(int)()
-            os.remove("log")
-            yield delayed(append)()
-        try:
-            Parallel(2, batch_size=1)(calls())
-        except allhands.TaskError as error:
-            print("removed or renamed since the call" in str(error), os.path.exists("log"))
+    def update():
+        Path("notes").write_text(Path("notes").read_text() + "task")
+    error = overlap(update, lambda: os.remove("notes"))
+    print("removed or renamed since the call" in str(error), os.path.exists("notes"))
     """
-    assert run(laptop, text) == "True False\n"
+    assert run(laptop, OVERLAP.format(tmp_path) + text) == "True False\n"
 
 
 def test_detached_task_with_an_edited_file_changes_no_other(laptop):
@@ -182,33 +193,27 @@ def test_connection_of_an_earlier_task_gives_later_ones_no_stale_rows(laptop):
     assert run(laptop, STAYING_CONNECTED + text) == "112233"
 
 
-def test_log_of_a_task_is_not_put_beside_a_database_that_has_changed(laptop):
+def test_log_of_a_task_is_not_put_beside_a_database_that_has_changed(laptop, tmp_path):
     text = """
-    def calls():
-        yield delayed(int)()
-        query("insert into t values('user')")
-        yield delayed(stay_connected)("insert into t values('task')")
-    try:
-        Parallel(2, batch_size=1)(calls())
-    except allhands.TaskError:
-        print(query("select x from t"))
+    insert = "insert into t values('{}')".format
+    error = overlap(lambda: stay_connected(insert("task")), lambda: query(insert("user")))
+    print(type(error).__name__, query("select x from t"))
     """
-    assert run(laptop, STAYING_CONNECTED + text) == "[('user',)]\n"
+    printed = run(laptop, OVERLAP.format(tmp_path) + STAYING_CONNECTED + text)
+    assert printed == "TaskError [('user',)]\n"
 
 
 @pytest.mark.parametrize(
-    ("lock", "name", "contents", "warnings"),
+    ("lock", "name", "contents", "conflicts"),
     [
-        ("flock", "counter", "0", 1),
-        ("lockf", "counter", "0", 1),
-        ("flock", "counter", None, 1),
-        ("flock", "own-{n}", None, 0),
-        ("flock", "empty", "", 0),
+        ("flock", "counter", "0", True),
+        ("lockf", "counter", "0", True),
+        ("flock", "counter", None, True),
+        ("flock", "own-{n}", None, False),
+        ("flock", "empty", "", False),
     ],
 )
-def test_lock_on_a_file_that_tasks_share_and_change_gives_one_warning(
-    laptop, lock, name, contents, warnings
-):
+def test_tasks_conflict_if_they_lock_and_change_one_file(laptop, lock, name, contents, conflicts):
     if contents is not None:
         laptop.write(name, contents)
     text = f"""
@@ -216,10 +221,12 @@ def test_lock_on_a_file_that_tasks_share_and_change_gives_one_warning(
             with open(f"{name}", "a+") as file:
                 fcntl.{lock}(file, fcntl.LOCK_EX)
                 file.write("" if "{name}" == "empty" else "1")
-        Parallel(2)(map(delayed(work), range(4)))
+        try:
+            Parallel(2)(map(delayed(work), range(4)))
+        except allhands.TaskError as error:
+            print(error)
     """
-    run(laptop, text)
-    assert laptop.stderr.count("a lock excludes no other task") == warnings
+    assert ("a file of its own" in run(laptop, text)) == conflicts
 
 
 @pytest.mark.gate(laptop="dev")

@@ -140,6 +140,14 @@ def test_script_without_allhands_fails_if_it_misses_a_file_or_a_variable(dev, pr
         assert "out.txt" not in files_in(laptop)
 
 
+def test_program_fails_if_one_of_its_tasks_misses_a_file(dev, project):
+    laptop = make_laptop(project, dev)
+    code = "import os, allhands; [allhands.task(os.path.exists)(it) for it in ('no', 'in.txt')]"
+    ended = allhands(laptop, "run", "--share=", laptop.python, "-c", code)
+    assert ended.returncode == 1
+    assert "has looked for in.txt" in ended.stderr
+
+
 def test_second_collect_adds_no_rows_and_finds_no_fault(dev, project):
     laptop = make_laptop(project, dev)
     code = "import os; os.path.exists('new') or open('new', 'w'); open('in.txt', 'a').write('!')"

@@ -149,7 +149,8 @@ impl Report {
         let Some(why) = why else { return };
         self.failed_count += 1;
         let text = without_middle(&String::from_utf8_lossy(&command.text), LISTED_BYTES_MAX);
-        self.failures.insert(command.number, format!("{}: {}", printable(&text), printable(&why)));
+        let why = Vec::from_iter(why.lines().map(printable)).join("\n    ");
+        self.failures.insert(command.number, format!("{}: {why}", printable(&text)));
         if self.failures.len() > LISTED_FAILURES_MAX {
             self.failures.pop_last();
         }

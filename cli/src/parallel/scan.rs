@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
-pub(super) mod files;
+pub(crate) mod files;
 pub(super) mod lexer;
 pub(crate) mod programs;
 #[cfg(test)]
@@ -26,6 +26,10 @@ pub(crate) struct Scan {
     pub(crate) commands: Vec<OsString>,
     /// The files of `bash FILE` and `source FILE`.
     pub(crate) scripts: Vec<OsString>,
+    /// The files of other interpreters, as in `python FILE`.
+    pub(crate) other_scripts: Vec<OsString>,
+    /// The code that the text itself gives those, as in `python -c CODE`.
+    pub(crate) other_code: Vec<Vec<u8>>,
     /// Those that are expanded where the text has not certainly assigned them.
     pub(crate) variables: Vec<String>,
     /// Those that it may assign, for itself or for a command.
@@ -38,6 +42,17 @@ pub(crate) fn scan(text: &[u8]) -> Scan {
     let Scanner { mut found, functions, .. } = scanner;
     found.commands.retain(|command| !functions.iter().any(|name| name == command.as_bytes()));
     found
+}
+
+/// The words that `code` in another language may look up among the variables: the strings and keys
+/// in its lines with `env`, as in `os.environ["A"]`, `$ENV{A}` or `process.env.A`.
+pub(crate) fn variables_in_other_code(code: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let has_env = |line: &&[u8]| line.windows(3).any(|part| part.eq_ignore_ascii_case(b"env"));
+    let lines = code.split(|byte| *byte == b'\n').filter(has_env);
+    let code = lines.filter(|line| !line.trim_ascii_start().starts_with(b"#"));
+
+    let keys = code.flat_map(|line| line.split(|byte| b"\"'{.".contains(byte)).skip(1));
+    keys.filter_map(|key| key.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_').next())
 }
 
 #[derive(Default)]
@@ -54,17 +69,19 @@ impl Scanner {
         for item in lex(text) {
             match item {
                 Item::Command(command) => self.command(&command, shells),
-                Item::Use(name) => {
-                    let is_assigned = self.assigned.iter().any(|known| known == name.as_bytes());
-                    if !is_assigned && !self.found.variables.contains(&name) {
-                        self.found.variables.push(name);
-                    }
-                }
+                Item::Use(name) => self.use_variable(name),
                 Item::Set(name) => self.assigned.push(name.into()),
                 Item::Function(name) => self.functions.push(name),
                 Item::Begin => self.blocks.push(self.assigned.len()),
                 Item::End => self.assigned.truncate(self.blocks.pop().unwrap_or(0)),
             }
+        }
+    }
+
+    fn use_variable(&mut self, name: String) {
+        let is_assigned = self.assigned.iter().any(|known| known == name.as_bytes());
+        if !is_assigned && !self.found.variables.contains(&name) {
+            self.found.variables.push(name);
         }
     }
 
@@ -113,6 +130,14 @@ impl Scanner {
             b"read" | b"mapfile" | b"readarray" | b"unset" => self.assign(texts),
             b"for" | b"select" => self.assign(texts.take(1)),
             b"getopts" => self.assign(texts.skip(1).take(1)),
+            b"printenv" => {
+                texts.for_each(|it| self.use_variable(String::from_utf8_lossy(it).into()))
+            }
+            b"test" | b"[" | b"[[" => {
+                for pair in arguments.windows(2).filter(|pair| pair[0].text == b"-v") {
+                    self.use_variable(String::from_utf8_lossy(&pair[1].text).into());
+                }
+            }
             b"printf" if has_flag(split_flags(arguments, "").0, b"v") => self.assign(texts.take(2)),
             _ if is_shell(name) || matches!(name, b"." | b"source") => {
                 match programs::code(name, arguments) {
@@ -123,7 +148,13 @@ impl Scanner {
                     _ => {}
                 }
             }
-            _ => {}
+            _ => match programs::code(name, arguments) {
+                Some(Code::Text(code)) => {
+                    self.found.other_code.extend(code.iter().map(|word| word.text.clone()));
+                }
+                Some(Code::File(script)) => add(&mut self.found.other_scripts, script),
+                Some(Code::Stream) | None => {}
+            },
         }
     }
 

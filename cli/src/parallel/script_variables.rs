@@ -1,23 +1,18 @@
-//! Refuses shell text that uses a variable which this shell has, and which is not sent. A shell
+//! Refuses text that uses a variable which this shell has, and which is not sent. An interpreter
 //! copies its whole environment at its start, so no worker could see it miss one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use allhands::interpreter::trees::expand_home;
 use allhands_os::shell::quote_lossy;
 use allhands_os::variables::{is_ambient, is_excused};
 use allhands_variables::{ALLHANDS_ENV, ALLHANDS_WITHOUT_ENV};
 use allhands_worker::pool::THREAD_VARIABLES;
 use anyhow::ensure;
 
-use crate::parallel::scan::programs::is_shell;
-use crate::parallel::scan::{Scan, scan};
-use crate::tools::lookup::{self, Interpreter, Owner};
+use super::scan::{Scan, scan, variables_in_other_code};
+use super::scripts::{self, Language, Script, Start};
 
 /// The variables that a command has on a worker too, with a value that is right there.
 const WORKER_VARIABLES: [&str; 17] = [
@@ -40,19 +35,15 @@ const WORKER_VARIABLES: [&str; 17] = [
     "USER",
 ];
 
-/// How much of a script is read. What follows in a longer one is an archive that it unpacks.
-const SCRIPT_BYTES_MAX: u64 = 1 << 20;
-
 /// How many levels of scripts are followed, since they may name each other.
 const DEPTH_MAX: usize = 4;
 
 /// How many scripts are remembered, since the input of a line may be endless.
 const KNOWN_SCRIPTS_MAX: usize = 4096;
 
-/// Fails if a shell script among `scripts` uses a variable of this shell that is not `sent`. A file
-/// without `#!` counts as one, unless its extension says otherwise.
+/// Fails if one of the `scripts` of a program uses a variable of this shell that is not `sent`.
 pub(crate) fn check_scripts(scripts: &[PathBuf], sent: &[(String, String)]) -> anyhow::Result<()> {
-    let mut withheld = Withheld::new(sent.iter().map(|(name, _)| name.as_str()));
+    let mut withheld = Withheld::of_program(sent);
     for script in scripts {
         let used = withheld.script(Start::AsProgram, script.as_os_str(), 0);
         refuse_if_any(&quote_lossy(script), &used.missing)?;
@@ -60,29 +51,13 @@ pub(crate) fn check_scripts(scripts: &[PathBuf], sent: &[(String, String)]) -> a
     Ok(())
 }
 
-/// The texts of the user's shell scripts that `text` names by their paths.
-pub(crate) fn script_texts(text: &Scan) -> Vec<Vec<u8>> {
-    let scripts = text.scripts.iter().map(|name| (Start::ByShell, name));
-    let programs = text.commands.iter().filter(|name| lookup::is_path(name));
-    let all = scripts.chain(programs.map(|name| (Start::AsProgram, name)));
-    all.filter_map(|(start, name)| read_script(start, name)).collect()
-}
-
 /// The variables of this shell that stay here.
 pub(crate) struct Withheld {
     names: BTreeSet<String>,
+    /// Whether a script in Python is stopped at its read, which is exact.
+    observes_python: bool,
     /// Also by their depth, since less is followed from a deeper one.
     scripts: BTreeMap<(Start, OsString, usize), Usage>,
-}
-
-/// How shell text names a script.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Start {
-    /// As a command's name on `PATH`.
-    ByName,
-    AsProgram,
-    /// As the argument of a shell, or of `source`.
-    ByShell,
 }
 
 /// What a script, and those that it names, do with withheld variables.
@@ -100,7 +75,12 @@ impl Withheld {
             names.remove(name);
         }
         names.retain(|name| !name.starts_with("LC_"));
-        Self { names, scripts: BTreeMap::new() }
+        Self { names, observes_python: false, scripts: BTreeMap::new() }
+    }
+
+    /// For a program of `allhands run`.
+    pub(crate) fn of_program(sent: &[(String, String)]) -> Self {
+        Self { observes_python: true, ..Self::new(sent.iter().map(|(name, _)| name.as_str())) }
     }
 
     /// Fails if a command of a line, or a script that it names, uses one of them.
@@ -115,21 +95,19 @@ impl Withheld {
         &mut self,
         text: &'a Scan,
         depth: usize,
-    ) -> (Usage, Vec<(&'a OsString, BTreeSet<String>)>) {
+    ) -> (Usage, Vec<(&'a OsStr, BTreeSet<String>)>) {
         let among = |all: &[String]| -> BTreeSet<String> {
             all.iter().filter(|name| self.names.contains(*name)).cloned().collect()
         };
         let mut own = Usage { missing: among(&text.variables), assigned: among(&text.assigned) };
+        for code in &text.other_code {
+            own.missing.extend(&self.missing_in_other_code(code) - &own.assigned);
+        }
         let mut of_scripts = Vec::new();
 
         // Only the line's own commands are looked up and sent.
-        let commands = text.commands.iter().filter(|name| depth == 0 || lookup::is_path(name));
-        let commands = commands.map(|name| match lookup::is_path(name) {
-            true => (Start::AsProgram, name),
-            false => (Start::ByName, name),
-        });
-        for (start, name) in text.scripts.iter().map(|name| (Start::ByShell, name)).chain(commands)
-        {
+        let is_sent = |(start, _): &(Start, _)| depth == 0 || *start != Start::ByName;
+        for (start, name) in scripts::named_in(text).filter(is_sent) {
             let script = self.script(start, name, depth);
             of_scripts.push((name, &script.missing - &own.assigned));
 
@@ -148,18 +126,16 @@ impl Withheld {
             return known.clone();
         }
 
-        let mut usage = Usage::default();
-        if depth < DEPTH_MAX
-            && let Some(text) = read_script(start, name)
-        {
-            let named = scan(&text);
-            let (own, of_scripts) = self.usage(&named, depth + 1);
-            usage = own;
-
-            // Scripts adapt to any terminal or scheduler, whereas a line is typed for this shell.
-            usage.missing.retain(|name| !is_ambient(name.as_bytes()));
-            usage.missing.extend(of_scripts.into_iter().flat_map(|(_, missing)| missing));
-        }
+        let usage = match (depth < DEPTH_MAX).then(|| Script::read(start, name)).flatten() {
+            Some(Script { text, language: Language::Shell }) => self.shell_script(&text, depth),
+            Some(Script { language: Language::Python, .. }) if self.observes_python => {
+                Usage::default()
+            }
+            Some(Script { text, .. }) => {
+                Usage { missing: self.missing_in_other_code(&text), ..Usage::default() }
+            }
+            None => Usage::default(),
+        };
 
         if self.scripts.len() == KNOWN_SCRIPTS_MAX {
             self.scripts.clear();
@@ -167,36 +143,22 @@ impl Withheld {
         self.scripts.insert(key, usage.clone());
         usage
     }
-}
 
-/// Returns `None` unless `name` is a shell script of the user's. Those of the system and of
-/// installed packages look for many variables that nobody has set for them.
-fn read_script(start: Start, name: &OsStr) -> Option<Vec<u8>> {
-    let path = match start {
-        Start::ByName => lookup::find(name)?,
-        Start::AsProgram | Start::ByShell => expand_home(name.into()),
-    };
-    let path = std::path::absolute(path).ok().filter(|path| path.is_file())?;
-    if !matches!(lookup::owner(&path), Owner::Nobody) {
-        return None;
+    fn shell_script(&mut self, text: &[u8], depth: usize) -> Usage {
+        let named = scan(text);
+        let (mut usage, of_scripts) = self.usage(&named, depth + 1);
+
+        // Scripts adapt to any terminal or scheduler, whereas a line is typed for this shell.
+        usage.missing.retain(|name| !is_ambient(name.as_bytes()));
+        usage.missing.extend(of_scripts.into_iter().flat_map(|(_, missing)| missing));
+        usage
     }
 
-    let mut text = Vec::new();
-    let interpreter = Interpreter::of(&path)?;
-    File::open(&path).ok()?.take(SCRIPT_BYTES_MAX).read_to_end(&mut text).ok()?;
-    let is_for_shell = match start {
-        Start::ByShell => true,
-        _ if text.starts_with(b"#!") => names_shell(&interpreter),
-        _ => path.extension().is_none_or(|extension| is_shell(extension.as_bytes())),
-    };
-
-    text.truncate(memchr::memchr(0, &text).unwrap_or(text.len()));
-    is_for_shell.then_some(text)
-}
-
-fn names_shell(interpreter: &Interpreter) -> bool {
-    let program = interpreter.name_on_path().map_or(interpreter.path.as_path(), Path::new);
-    program.file_name().is_some_and(|name| is_shell(name.as_bytes()))
+    fn missing_in_other_code(&self, code: &[u8]) -> BTreeSet<String> {
+        let names = variables_in_other_code(code).filter_map(|name| str::from_utf8(name).ok());
+        let withheld = names.filter_map(|name| self.names.get(name));
+        withheld.filter(|name| !is_ambient(name.as_bytes())).cloned().collect()
+    }
 }
 
 fn refuse_if_any(user: &str, missing: &BTreeSet<String>) -> anyhow::Result<()> {
@@ -226,6 +188,8 @@ mod tests {
             ("uses", "#!/usr/bin/env bash\necho ${A:-1} $UNSET"),
             ("sets", "A=1; echo $A"),
             ("perl", "#!/usr/bin/perl\nprint $A"),
+            ("s.py", "import os\nos.environ.get('A')"),
+            ("t.py", "A = os.getenv('AB')  \n# os.environ['A']\nprint('A')"),
             ("sources", "#!/bin/sh\n. @sets; echo $A; @uses"),
             ("calls", "#!/bin/sh\n@calls; @uses"),
             ("data.txt", "echo $A"),
@@ -238,9 +202,14 @@ mod tests {
             ("@uses", Some("uses")),
             ("@calls", Some("calls")),
             ("bash @data.txt", Some("data.txt")),
+            ("python @s.py", Some("s.py")),
+            ("perl -e 'print $ENV{A}'", Some("the line")),
+            ("[[ -v A ]]", Some("the line")),
+            ("A=2 python @s.py; python @t.py", None),
             ("A=2 @uses; @sets; @perl; @sources; cat @data.txt", None),
         ] {
-            let mut withheld = Withheld { names: ["A".into()].into(), scripts: BTreeMap::new() };
+            let mut withheld =
+                Withheld { names: ["A".into()].into(), ..Withheld::new([].into_iter()) };
             let error = withheld.check_line(&scan(at(line).as_bytes())).err();
             let said = error.map(|error| error.to_string());
             let found = said.as_deref().and_then(|said| said.split_once(" uses $A,"));

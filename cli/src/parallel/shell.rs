@@ -81,6 +81,8 @@ impl Functions {
                 Some(function) if called.insert(name) => {
                     unseen.extend(function.named.commands.iter().cloned());
                     all.scripts.extend_from_slice(&function.named.scripts);
+                    all.other_scripts.extend_from_slice(&function.named.other_scripts);
+                    all.other_code.extend_from_slice(&function.named.other_code);
                     all.variables.extend_from_slice(&function.named.variables);
                     all.assigned.extend_from_slice(&function.named.assigned);
                 }

@@ -9,6 +9,7 @@ mod capture;
 mod lingering;
 mod mentions;
 mod process;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -186,6 +187,8 @@ fn run_command(text: &[u8], number: &[u8], tag: Option<&[u8]>) -> anyhow::Result
     let mut command = shell_command(&instructions, text, number);
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     mentions::report_text(text, &instructions);
+    writes::watch();
+
     let mut tries_left = instructions.tries;
     loop {
         let (started, clock) = (SystemTime::now(), Instant::now());
@@ -199,6 +202,8 @@ fn run_command(text: &[u8], number: &[u8], tag: Option<&[u8]>) -> anyhow::Result
         tries_left = tries_left.saturating_sub(1);
         if end.is_success() || end == End::Cancelled || tries_left == 0 {
             mentions::report_complaints(&last_errors);
+            writes::report();
+
             let [stdout, stderr] = captures.map(capture::Capture::finish);
             let written = workspace::written_files().context("cannot list the command's files")?;
             let files = written.sent.into_iter().map(Into::into).collect();

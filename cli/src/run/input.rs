@@ -9,7 +9,7 @@ use std::time::Duration;
 use allhands_common::id::JobId;
 use allhands_common::options::surroundings::DriverInput;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_common::wire::input::{InputPiece, PIECE_BYTES_MAX};
+use allhands_common::wire::input::{BUSY_INTERVAL, IDLE_INTERVAL, InputPiece, PIECE_BYTES_MAX};
 use anyhow::ensure;
 use bytes::Bytes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -24,10 +24,6 @@ use crate::operator::{AdminClient, AdminError};
 
 /// Even the smallest pipe takes this much.
 const PEEK_BYTES_MAX: usize = 4096;
-
-/// How often the leader is asked, before the program has read anything and after.
-const IDLE_INTERVAL: Duration = Duration::from_millis(100);
-const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 

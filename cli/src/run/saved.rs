@@ -86,6 +86,10 @@ pub(super) fn fetch(cluster: &Cluster, request: Request) -> Result<Fetched, Caus
         return Ok(Fetched { is_judged, refusal, is_withheld: true, ..Fetched::default() });
     }
 
+    // The user's own file may have got other rows meanwhile. Any other folder gets it whole.
+    if collection.redirection.as_ref().is_none_or(|Redirection { from, to }| from == to) {
+        files.iter_mut().for_each(SavedFile::keep_only_new_rows);
+    }
     if let Some(Redirection { from, to }) = &collection.redirection {
         files.iter_mut().for_each(|file| redirect(file, from, to));
     }

@@ -171,7 +171,7 @@ struct JobFiles {
     checkpoints: Vec<PathBuf>,
     /// What whoever collects the job is told.
     collection: String,
-    /// The files that the arguments name, and that stay here.
+    /// The files that the arguments and scripts name, and that stay here.
     unsent_files: Vec<PathBuf>,
     has_earlier_outputs: bool,
 }
@@ -199,7 +199,7 @@ impl JobFiles {
         let writable = resolved(&paths.writable())?;
         let collection = files::describe(&writable);
 
-        add_code(&mut paths, code)?;
+        add_code(&mut paths, code.clone())?;
         if !has_chosen {
             let mut sent = [&paths.files[..], &checkpoints].concat();
             if let Executable::Sent { path, .. } = executable {
@@ -207,7 +207,7 @@ impl JobFiles {
             }
             unsent::check_folder(&sent)?;
         }
-        let unsent_files = unsent::named_in(&args.command[1..], &paths)?;
+        let unsent_files = unsent::named_in(&args.command[1..], &code, &paths)?;
 
         add_own_folder(&mut paths)?;
         Ok(Self { paths, checkpoints, collection, unsent_files, has_earlier_outputs })
@@ -233,7 +233,7 @@ fn check_shell_code(command: &[OsString], sent: &Variables) -> anyhow::Result<()
     if !is_shell(name.as_bytes()) || !matches!(option.as_bytes(), [b'-', .., b'c']) {
         return Ok(());
     }
-    Withheld::new(sent.iter().map(|(name, _)| name.as_str())).check_line(&scan(code.as_bytes()))
+    Withheld::of_program(sent).check_line(&scan(code.as_bytes()))
 }
 
 /// Encodes the part of the program's [`RunContext`] that its job stores.
@@ -346,12 +346,14 @@ fn program_settings(args: &RunArgs) -> anyhow::Result<Vec<(String, OsString)>> {
         (ALLHANDS_OUTPUTS, &args.outputs),
         (ALLHANDS_ENV, &names),
     ] {
+        // An empty list of `share` also takes the default folder from the program's tasks.
+        let is_chosen = std::env::var_os(name).is_some() || !given.is_empty();
         let mut list = std::env::var_os(name).unwrap_or_default();
         for item in named(given) {
             check_list_item(item)?;
             list.extend([":".as_ref(), item.as_os_str()]);
         }
-        settings.extend((!list.is_empty()).then(|| (name.into(), list)));
+        settings.extend(is_chosen.then(|| (name.into(), list)));
     }
     Ok(settings)
 }

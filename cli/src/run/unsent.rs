@@ -9,18 +9,21 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use allhands::interpreter::trees::{NamedPaths, resolved};
-use allhands_calls::lookups::{SHELL_SEPARATORS, possible_file_names};
+use allhands::interpreter::trees::{NamedPaths, expand_home, resolved};
+use allhands_calls::lookups::{SHELL_SEPARATORS, glob_matches, possible_file_names, split_pattern};
 use allhands_os::shell::quote_lossy;
 use allhands_store::tree::{Kind, is_system_path, scan};
 use anyhow::bail;
 use rustix::fs::{Access, access, fstat};
 
+use crate::parallel::scan::files::Mention;
+use crate::parallel::scripts::{Script, Start};
+
 /// The most names that one search reads. It usually ends at one of the first.
 const VISITED_NAMES_MAX: usize = 10_000;
 
 /// The most files that a job stores, of those that its command names.
-const NAMED_FILES_MAX: usize = 16;
+const NAMED_FILES_MAX: usize = 64;
 
 /// What builds or installs a program belongs to its code, though it is not sent.
 const MANIFESTS: [&str; 6] =
@@ -57,9 +60,21 @@ pub(super) fn has_files(outputs: &[PathBuf]) -> bool {
     outputs.iter().any(|output| output.is_file() || first_file(output, |_| false).is_some())
 }
 
-/// The files that `arguments` name, and that are not sent. One in `--outputs` is meant to be
-/// replaced.
-pub(super) fn named_in(arguments: &[OsString], paths: &NamedPaths) -> anyhow::Result<Vec<PathBuf>> {
+/// The files that `arguments` or the scripts among `code` name, and that are not sent. One in
+/// `--outputs` is meant to be replaced.
+pub(super) fn named_in(
+    arguments: &[OsString],
+    code: &[PathBuf],
+    paths: &NamedPaths,
+) -> anyhow::Result<Vec<PathBuf>> {
+    if let Some(pipe) = arguments.iter().find(|argument| is_descriptor(argument)) {
+        bail!(
+            "the argument {} is a pipe of this shell, which a worker cannot read: write its \
+             contents to a file, and name that in `--files`",
+            pipe.display()
+        );
+    }
+
     let named = resolved(&[&paths.files[..], &paths.shared, &paths.outputs].concat())?;
     let is_unsent = |file: &PathBuf| {
         file.is_file()
@@ -72,8 +87,36 @@ pub(super) fn named_in(arguments: &[OsString], paths: &NamedPaths) -> anyhow::Re
         let is_code = arguments[..at].last().is_some_and(|before| before == "-c");
         possible_file_names(argument.as_bytes(), if is_code { SHELL_SEPARATORS } else { b"=" })
     });
-    let files = words.filter_map(|word| Path::new(OsStr::from_bytes(word)).canonicalize().ok());
-    Ok(files.filter(is_unsent).take(NAMED_FILES_MAX).collect())
+    let scripts = code.iter().filter_map(|file| Script::read(Start::AsProgram, file.as_os_str()));
+    let mentioned = scripts.flat_map(|script| script.mentions()).flat_map(files_of);
+
+    let all = words.map(to_path).chain(mentioned).filter_map(|path| path.canonicalize().ok());
+    Ok(all.filter(is_unsent).take(NAMED_FILES_MAX).collect())
+}
+
+/// A shell makes such a name of `<(command)`.
+fn is_descriptor(argument: &OsStr) -> bool {
+    let names = ["/dev/fd/", "/proc/self/fd/"];
+    let number =
+        argument.to_str().and_then(|text| names.iter().find_map(|it| text.strip_prefix(it)));
+    number.and_then(|number| number.parse::<u32>().ok()).is_some_and(|number| number > 2)
+}
+
+/// For a pattern, one match is enough to name it.
+fn files_of(mention: Mention) -> Option<PathBuf> {
+    match mention {
+        Mention::Path(path) => Some(expand_home(to_path(&path))),
+        Mention::Pattern(pattern) => {
+            let (directory, pattern) = split_pattern(&pattern);
+            let directory = Path::new(".").join(expand_home(to_path(directory)));
+            glob_matches(&directory, &String::from_utf8_lossy(pattern)).find(|path| path.is_file())
+        }
+        Mention::Appended(_) | Mention::Tested(_) => None,
+    }
+}
+
+fn to_path(bytes: &[u8]) -> PathBuf {
+    OsStr::from_bytes(bytes).into()
 }
 
 /// A file or link below `folder`, as near to the top as any.

@@ -113,13 +113,22 @@ fn hide(command: Command, directories: &[PathBuf]) -> Command {
     if directories.is_empty() || !can_hide() {
         return command;
     }
-    let cover = r#"while [ "$1" != -- ]; do mount -t tmpfs none "$1" || exit; shift; done
+    // A /tmp of their own keeps only the tests' temporary directory, and the one with the command.
+    let cover = r#"if [ "$1" != /tmp ]; then
+            exec 3<"$1" 4<"$2"; mount -t tmpfs none /tmp && mkdir -p "$1" "$2" || exit
+            mount -c --rbind /proc/self/fd/3 "$1" && mount -c --rbind /proc/self/fd/4 "$2" || exit
+            exec 3<&- 4<&-
+        fi
+        shift 2
+        while [ "$1" != -- ]; do [ ! -d "$1" ] || mount -t tmpfs none "$1" || exit; shift; done
         shift; cd /; exec "$@""#;
+    let build = Path::new(command.get_program()).parent().unwrap();
     let mut hiding = Command::new("unshare");
     let user = geteuid();
     let group = getegid();
     hiding.args((!user.is_root()).then_some("--map-root-user"));
-    hiding.args(["--mount", "sh", "-c", cover, "sh"]).args(directories).arg("--");
+    hiding.args(["--mount", "sh", "-c", cover, "sh"]).arg(tempfile::env::temp_dir()).arg(build);
+    hiding.args(directories).arg("--");
     if !user.is_root() {
         hiding.args(["unshare", &format!("--map-user={user}"), &format!("--map-group={group}")]);
     }

@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::sync::Mutex;
+use allhands_os::variables;
 
 use crate::advice::{Advice, Syntax, real_home};
 use crate::data_plane::trees;
@@ -13,6 +14,9 @@ use crate::{checkpoints, driver};
 
 /// The most files that an error gives as examples of one problem.
 const EXAMPLES_MAX: usize = 8;
+
+const TEMPORARY_CURE: &str = "Make temporary files in the program's folder: `mkdir tmp`, and set \
+    TMPDIR=\"$PWD/tmp\". For a name that stays the same, there is another way. ";
 
 /// What this process has advised so far. Later advice includes it, so the last is complete.
 static ADVICE: Mutex<Option<Advice>> = Mutex::new(None);
@@ -100,7 +104,11 @@ pub(crate) fn describe(problems: &SortedSet<(Problem, PathBuf)>) -> Option<Strin
         problem.describe(&(some.join(", ") + more))
     };
     let what = files.into_iter().map(describe).collect::<Vec<_>>().join("; ");
-    Some(format!("{what}: that is not shared with its worker. {}", text_of(&advice)))
+
+    // Such a name is another in the next run, so no fixed setting can have it.
+    let has_temporary = problems.iter().any(|(_, path)| is_temporary(path));
+    let other_cure = if has_temporary && !is_temporary(&advice.here) { TEMPORARY_CURE } else { "" };
+    Some(format!("{what}: that is not shared with its worker. {other_cure}{}", text_of(&advice)))
 }
 
 /// Sharing a checkpoint would not help, so it has a cure of its own. One in `files` can only be
@@ -112,6 +120,13 @@ fn describe_checkpoint(problem: &Problem, path: &Path) -> Option<String> {
     };
     let cure = checkpoints::advice(checkpoint, problem.is_write());
     Some(format!("{}. {cure}", problem.describe(&driver::spell(path))))
+}
+
+/// Whether `path` is in a file or directory as Python's `tempfile`, Rust's or `mktemp` names them.
+fn is_temporary(path: &Path) -> bool {
+    let directory = variables::at_start("TMPDIR").unwrap_or_else(|| "/tmp".into());
+    let name = path.strip_prefix(directory).ok().and_then(|rest| rest.iter().next()?.to_str());
+    name.is_some_and(|name| name.trim_start_matches('.').starts_with("tmp"))
 }
 
 /// Applies `change` to the advice so far, and returns the result. A program that has changed its

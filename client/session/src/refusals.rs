@@ -8,9 +8,11 @@ use std::sync::LazyLock;
 use std::time::Instant;
 
 use allhands_calls::lookups::{self, Kind, Lookup, Sample};
+use allhands_calls::observed_program;
 use allhands_calls::questions::{Harmless, Verdict};
 use allhands_common::path::PathBytes;
 use allhands_common::sorted::SortedSet;
+use allhands_os::file_system;
 use allhands_os::variables;
 use allhands_store::folder::has_output_arrived;
 use allhands_store::tree::stamp;
@@ -35,7 +37,7 @@ pub fn judge(lookups: &[Lookup]) -> Option<String> {
 
 /// Like [`judge`], for a task that was called at `called_at`, and whose executor waits.
 pub(crate) fn verdict(lookups: &[Lookup], called_at: Option<Instant>) -> Verdict {
-    allhands_calls::observed_program::note_lookups(lookups);
+    observed_program::note_lookups(lookups);
     let mut judge = Judge { called_at, verdict: Verdict::default() };
     let mut problems = SortedSet::new();
     for lookup in lookups {
@@ -44,6 +46,14 @@ pub(crate) fn verdict(lookups: &[Lookup], called_at: Option<Instant>) -> Verdict
             judge.verdict.is_about_read |= problem.is_some() && lookup.kind.is_read();
             problems.extend(problem);
         }
+    }
+
+    // Under `allhands run` this machine is a worker too. What is harmless here may not be so on the
+    // user's, which must hear of all but the files on a network disk.
+    if observed_program::is_observed() {
+        let is_on_network =
+            |it: &Harmless| matches!(it, Harmless::Shared(path) if file_system::is_shared(path));
+        judge.verdict.harmless.retain(is_on_network);
     }
     Verdict { refusal: problems::describe(&problems), ..judge.verdict }
 }

@@ -62,17 +62,19 @@ pub enum Note {
     MadeDirectory,
     /// It has created a file by appending to it.
     AppendedToNew,
-    /// It has read a file that it had created so.
+    /// It has read a file to which it had appended.
     ReadAppended,
     Overwritten,
     Replaced,
     Removed,
     /// A shell has found a file missing. It may only have searched for a command.
     Tested,
+    /// It has opened a file for appending that was there.
+    AppendedToOld,
 }
 
 impl Note {
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::Began,
         Self::ReadVariable,
         Self::Missed,
@@ -89,6 +91,7 @@ impl Note {
         Self::Replaced,
         Self::Removed,
         Self::Tested,
+        Self::AppendedToOld,
     ];
 
     /// Splits one note, without its zero byte. Returns `None` for that of a later release.
@@ -153,18 +156,46 @@ pub fn note_miss(path: &Path) {
     }
 }
 
+/// Called by an interpreter when the program's own code has found this file empty.
+pub fn note_inspection(path: &Path) {
+    if let Some(observer) = OBSERVER.get() {
+        let path = path.as_os_str().as_bytes();
+        observe::unobserved(|| observer.note(Note::ReadAppended, path, &[]));
+    }
+}
+
 /// The variables of the user's shell that this program lacks, and so its tasks too.
 pub fn withheld() -> Vec<String> {
     let names = run_context().withheld_variables.iter();
     names.filter(|name| observe::unobserved(|| std::env::var_os(name)).is_none()).cloned().collect()
 }
 
-/// Passes on what the program's tasks have missed, since only the user's machine may have it.
+/// Whether this process belongs to a program that is observed.
+pub fn is_observed() -> bool {
+    OBSERVER.get().is_some()
+}
+
+/// Passes on what the program's tasks have done, as if the program had. They may have used this
+/// machine's disks, and only the user's machine can tell whether that matters.
 pub fn note_lookups(lookups: &[Lookup]) {
     let Some(observer) = OBSERVER.get() else { return };
-    let is_miss = |it: &&Lookup| matches!(it.kind, Kind::Missing { .. } | Kind::MissingInput);
-    for Lookup { path, .. } in lookups.iter().filter(is_miss).filter(|it| it.path.is_absolute()) {
-        observe::unobserved(|| observer.note(Note::Missed, path.as_bytes(), &[]));
+    for Lookup { path, kind } in lookups.iter().filter(|lookup| lookup.path.is_absolute()) {
+        let (note, pattern) = match kind {
+            Kind::Missing { .. } | Kind::MissingInput | Kind::Used { .. } => (Note::Missed, ""),
+            Kind::Searched { pattern, .. } => (Note::Searched, pattern.as_str()),
+            Kind::Written { .. } => (Note::Written, ""),
+            _ => continue,
+        };
+        observe::unobserved(|| observer.note(note, path.as_bytes(), pattern.as_bytes()));
+    }
+}
+
+/// Notes a file that any process of the program has said it lacks. Its driver calls this.
+pub fn note_complaint(notes_file: &CStr, path: &[u8]) {
+    let mut buffer = [0; PATH_BYTES_MAX];
+    let path = observe::absolute_path(path, &mut buffer);
+    if let Some(path) = path.filter(|path| access(*path, Access::EXISTS).is_err()) {
+        append(notes_file, Note::Missed, [path.to_bytes(), &[], &[]]);
     }
 }
 
@@ -174,14 +205,17 @@ pub fn note_writing(notes_file: &CStr, writing: Writing, path: &Path) {
     let Some(path) = observe::absolute_path(path.as_os_str().as_bytes(), &mut buffer) else {
         return;
     };
+    let exists = || access(path, Access::EXISTS).is_ok();
     let notes: &[Note] = match writing {
-        Writing::Append | Writing::Test if access(path, Access::EXISTS).is_ok() => &[],
+        Writing::Test if exists() => &[],
         Writing::Test => &[Note::Tested],
-        Writing::Append => &[Note::AppendedToNew],
-        Writing::Truncate => &[Note::Replaced],
+        Writing::Create => &[Note::Written],
+        Writing::Append if exists() => &[Note::AppendedToOld, Note::Written],
+        Writing::Append => &[Note::AppendedToNew, Note::Written],
+        Writing::Truncate => &[Note::Replaced, Note::Written],
         Writing::Remove => &[Note::Removed],
         // The new version was probably made from the old one.
-        Writing::RenameOnto => &[Note::ReadAppended, Note::Replaced],
+        Writing::RenameOnto => &[Note::ReadAppended, Note::Replaced, Note::Written],
     };
     for note in notes {
         append(notes_file, *note, [path.to_bytes(), &[], &[]]);
@@ -212,7 +246,8 @@ fn observe_call(call: Call<'_>) {
         Call::ChecksExistence(path) if observer.is_native => note(Note::Sought, path),
         Call::ChecksExistence(path) => note(Note::Checked, path),
         Call::Found(path) => note(Note::Found, path),
-        Call::Opens(path) => note(Note::ReadAppended, path),
+        Call::Opens(path) | Call::OpensToAppend(path) => note(Note::ReadAppended, path),
+        Call::Inspects(path) if observer.is_native => note(Note::ReadAppended, path),
 
         Call::Writes(path) => note(Note::Written, path),
         Call::FailedToWrite(path) => note(Note::WriteFailed, path),
@@ -259,12 +294,16 @@ impl Observer {
         }
 
         let exists = || access(whole, Access::EXISTS).is_ok();
+        let has_appended = || {
+            let notes = [Note::AppendedToNew, Note::AppendedToOld];
+            notes.into_iter().any(|note| is_remembered(note, [bytes, &[], &[]]))
+        };
         let note = match note {
             Note::Missed | Note::Sought | Note::Checked if exists() => Note::Found,
             // Only an interpreter can tell the user's own code from a library.
             Note::Sought if self.is_native && !is_in_folder && is_hidden() => return,
-            Note::AppendedToNew if exists() => return,
-            Note::ReadAppended if !is_remembered(Note::AppendedToNew, [bytes, &[], &[]]) => return,
+            Note::AppendedToNew if exists() => Note::AppendedToOld,
+            Note::ReadAppended if !has_appended() => return,
             other => other,
         };
         if note != Note::Found || !is_below(&self.sent_paths) {
@@ -274,15 +313,17 @@ impl Observer {
     }
 
     fn write(&self, note: Note, parts: [&[u8]; 3]) {
-        let (slot, hash) = slot_of(note, parts);
-        if slot.swap(hash, Ordering::Relaxed) != hash {
-            append(&self.notes_file, note, parts);
-        }
+        append(&self.notes_file, note, parts);
     }
 }
 
 /// The program may close any descriptor, so none is kept. With a single write, notes do not mix.
-fn append(notes_file: &CStr, note: Note, [first, second, third]: [&[u8]; 3]) {
+fn append(notes_file: &CStr, note: Note, parts @ [first, second, third]: [&[u8]; 3]) {
+    let (slot, hash) = slot_of(note, parts);
+    if slot.swap(hash, Ordering::Relaxed) == hash {
+        return;
+    }
+
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CLOEXEC;
     if let Ok(file) = open(notes_file, flags, Mode::empty()) {
         _ = writev(file, &[&[note as u8], first, second, third, &[0]].map(IoSlice::new));

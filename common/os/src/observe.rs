@@ -22,7 +22,7 @@ use libc::{
     AT_FDCWD, F_OFD_SETLK, F_OFD_SETLKW, F_SETLK, F_SETLKW, LOCK_EX, LOCK_NB, LOCK_SH, O_ACCMODE,
     O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY,
 };
-use rustix::fs::{CWD, fstat, readlinkat_raw};
+use rustix::fs::{CWD, OFlags, fcntl_getfl, fstat, readlinkat_raw};
 
 use crate::disk::is_full;
 use crate::interpose::{self, RedirectState, Replacement};
@@ -41,6 +41,10 @@ pub enum Call<'a> {
     /// The call opens this file so that it can be read, or gives it another name. This follows a
     /// call that tells of its existence.
     Opens(&'a [u8]),
+    /// Like `Opens`, for a file that is opened for appending too. Most programs never read that.
+    OpensToAppend(&'a [u8]),
+    /// The call has asked about a file that is open for appending, and has found it empty.
+    Inspects(&'a [u8]),
     /// The call makes a symbolic link to this path.
     LinksTo(&'a [u8]),
     Writes(&'a [u8]),
@@ -59,6 +63,8 @@ pub enum Call<'a> {
     Replaces(&'a [u8]),
     /// This precedes `Writes` if the file keeps its contents, and any part of it can be written.
     Overwrites(&'a [u8]),
+    /// This precedes `Writes` if the call fails unless it makes the file.
+    Claims(&'a [u8]),
     /// The call follows all links in this path, and returns where they lead.
     Resolves(&'a [u8]),
     /// The command that is started next runs in this directory.
@@ -486,7 +492,7 @@ unsafe fn after_call(shape: Shape, arguments: Arguments, result: usize) {
         match (shape.is_query(arguments), has_failed) {
             (true, false) => report(&|call| match call {
                 Call::ChecksExistence(path) | Call::Reads(path) => observer(Call::Found(path)),
-                Call::Opens(_) => observer(call),
+                Call::Opens(_) | Call::Inspects(_) => observer(call),
                 _ => {}
             }),
             (false, _) if is_directory_made => report(&|call| {
@@ -571,7 +577,8 @@ unsafe fn report_call(
             observer(Call::Reads(path));
         }
         if flags & O_ACCMODE != O_WRONLY && flags & (O_TRUNC | libc::O_PATH) == 0 {
-            observer(Call::Opens(path));
+            let is_append = flags & O_APPEND != 0 && flags & O_ACCMODE == O_RDWR;
+            observer(if is_append { Call::OpensToAppend(path) } else { Call::Opens(path) });
         }
         // With `O_TMPFILE` the path is a directory, and no named file is written.
         if flags & O_ACCMODE != O_RDONLY && flags & libc::O_TMPFILE == 0 {
@@ -579,7 +586,7 @@ unsafe fn report_call(
                 0 => observer(Call::Overwrites(path)),
                 O_APPEND => observer(Call::Appends(path)),
                 how if how & O_EXCL == 0 => observer(Call::Replaces(path)),
-                _ => {}
+                _ => observer(Call::Claims(path)),
             }
             if flags & (O_TRUNC | O_EXCL) == 0 {
                 observer(Call::Edits(path));
@@ -605,6 +612,9 @@ unsafe fn report_call(
     };
     match shape {
         Shape::Query { path } => observer(Call::ChecksExistence(string(path)?)),
+        Shape::QueryAt { path } if string(path).is_none() => {
+            report_query_of_descriptor(arguments[path - 1] as c_int, observer)?
+        }
         Shape::QueryAt { path } => path_at(path, &|path| observer(Call::ChecksExistence(path)))?,
         Shape::Check => {
             observer(Call::ChecksExistence(string(0)?));
@@ -687,6 +697,17 @@ unsafe fn report_call(
         Shape::Fallible(_) => {}
     }
     Some(())
+}
+
+/// A program that asks for the length of a file to which it appends may begin it with a header.
+#[inline(never)]
+fn report_query_of_descriptor(descriptor: c_int, observer: &dyn Fn(Call<'_>)) -> Option<()> {
+    // SAFETY: the descriptor is only looked at, while its owner is in this call.
+    let file = (descriptor >= 0).then(|| unsafe { BorrowedFd::borrow_raw(descriptor) })?;
+    if !fcntl_getfl(file).ok()?.contains(OFlags::APPEND) || fstat(file).ok()?.st_size > 0 {
+        return None;
+    }
+    resolve_path_at(descriptor, b".", &|path| observer(Call::Inspects(path)))
 }
 
 /// A relative `target` begins at the directory of the `link`.

@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 
 use allhands_variables::{ALLHANDS_WITHOUT_ENV, PREFIX};
 
+use crate::observe::unobserved;
 use crate::proc;
 pub use watch::VariablesWatch;
 
@@ -67,8 +68,7 @@ pub fn is_ambient(name: &[u8]) -> bool {
     const TOOLCHAIN: &str = "CARGO* IPYTHONDIR JAVA_HOME JUPYTER* NEXTEST* PIPENV_* PIXI_* \
         PKG_CONFIG_* POETRY_* RUSTC* RUSTDOC* RUSTFLAGS RUSTUP_* SETUPTOOLS_* TOX_* _CE_* \
         _CONDA_*";
-    const CI: &str = "BUILDKITE* CIRCLECI CIRCLE_* CI_* GITHUB_* GITLAB_* JENKINS_* RUNNER_* \
-        TF_BUILD TRAVIS*";
+    const CI: &str = "BUILDKITE* CIRCLECI GITHUB_* GITLAB_* JENKINS_* TF_BUILD TRAVIS*";
     const SCHEDULER: &str = "LMOD_* LOADEDMODULES LSB_* LSF_* MODULEPATH* MODULESHOME OMPI_* \
         PBS_* PMIX_* PMI_* SGE_* SLURM*";
     static PATTERNS: LazyLock<Vec<Pattern<'_>>> = LazyLock::new(|| {
@@ -76,9 +76,21 @@ pub fn is_ambient(name: &[u8]) -> bool {
         groups.into_iter().flat_map(|group| group.split(' ')).map(Pattern::new).collect()
     });
 
+    let value = |name: &[u8]| unobserved(|| std::env::var_os(OsStr::from_bytes(name)));
+    // `TEMP=0.7` is a temperature.
+    if matches!(name, b"TEMP" | b"TMP") {
+        return value(name).is_none_or(|value| value.as_bytes().starts_with(b"/"));
+    }
+
+    // Anywhere else, `CI_LEVEL` is about a confidence interval.
+    let is_of_ci =
+        [&b"CI_"[..], b"CIRCLE_", b"RUNNER_"].iter().any(|start| name.starts_with(start))
+            && value(b"CI").is_some();
+    let is_known = is_of_ci || PATTERNS.iter().any(|pattern| pattern.matches(name));
+
     // `GITHUB_TOKEN` is the user's own, though it looks like a variable of CI.
     let is_secret = [&b"_KEY"[..], b"_TOKEN"].iter().any(|end| name.ends_with(end));
-    is_of_login(name) || !is_secret && PATTERNS.iter().any(|pattern| pattern.matches(name))
+    is_of_login(name) || is_known && !is_secret
 }
 
 /// The variables that this process has got from its shell, except for the ambient ones, and for
@@ -92,8 +104,7 @@ pub fn withheld() -> Vec<String> {
 
     let excused = std::env::var(ALLHANDS_WITHOUT_ENV).unwrap_or_default();
     let is_withheld = |name: &&String| {
-        !is_listed(name, &excused)
-            && crate::observe::unobserved(|| std::env::var_os(name)).is_some()
+        !is_listed(name, &excused) && unobserved(|| std::env::var_os(name)).is_some()
     };
     INHERITED.iter().filter(is_withheld).cloned().collect()
 }

@@ -1,8 +1,8 @@
 //! Tells how the processes of a command open files for writing, whatever their language. Afterwards
 //! nothing shows whether a new file was appended to, or written whole.
 //!
-//! A seccomp filter holds up only the calls that append, truncate, rename or remove, and perhaps
-//! those that check for a file, until a thread of ours has read their paths. It refuses nothing.
+//! A seccomp filter holds up only the calls that create, append, truncate, rename or remove, and
+//! perhaps those that check for a file, until a thread of ours has read their paths. It refuses nothing.
 //! But its processes gain no privileges.
 
 #![expect(unsafe_code, reason = "rustix has no seccomp")]
@@ -19,8 +19,8 @@ use std::sync::mpsc::channel;
 use std::thread;
 
 use libc::{
-    AT_FDCWD, BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, O_APPEND, O_TRUNC,
-    SECCOMP_RET_ALLOW, SECCOMP_RET_USER_NOTIF, c_long, seccomp_notif, seccomp_notif_resp,
+    AT_FDCWD, BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, O_APPEND, O_CREAT,
+    O_TRUNC, SECCOMP_RET_ALLOW, SECCOMP_RET_USER_NOTIF, c_long, seccomp_notif, seccomp_notif_resp,
     sock_filter, sock_fprog,
 };
 use rustix::event::{PollFd, PollFlags, poll};
@@ -29,8 +29,10 @@ use rustix::io::Errno;
 use crate::observe::{PATH_BYTES_MAX, unobserved};
 
 /// What a process is about to do to a path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Writing {
+    /// It makes the file if that is missing, and neither appends nor truncates.
+    Create,
     Append,
     Truncate,
     /// It also stands for the old name of a rename.
@@ -79,14 +81,32 @@ const FSTATAT_NUMBER: c_long = if cfg!(target_arch = "x86_64") { 262 } else { 79
 /// Other programs check for files that they only mean to create.
 const SHELLS: [&str; 5] = ["sh", "bash", "dash", "ksh", "zsh"];
 
-/// `SPEC_ALLOW`, `NEW_LISTENER` and `WAIT_KILLABLE_RECV`. The last one needs Linux 5.19.
-const FILTER_FLAGS: u32 = 1 << 2 | 1 << 3 | 1 << 5;
+/// `SPEC_ALLOW`, `NEW_LISTENER` and `TSYNC_ESRCH`. The last has no effect here. But it needs Linux
+/// 5.7, and so keeps out the kernels that could not let a call go on.
+const FILTER_FLAGS: u32 = 1 << 2 | 1 << 3 | 1 << 4;
+
+/// From Linux 5.19 on, this keeps signals from interrupting a call whose path is being read.
+const WAIT_KILLABLE_FLAG: u32 = 1 << 5;
 const RECEIVE_REQUEST: u32 = 0xC050_2100;
 const RESPOND_REQUEST: u32 = 0xC018_2101;
 const CONTINUE_FLAG: u32 = 1;
 
-/// Starts `command`. `report` gets absolute paths, before the calls happen. It is never called
-/// where the kernel has no such filters. `with_tests` adds some microseconds to each `stat`.
+/// Watches the processes that this thread starts from now on. `report` gets absolute paths, before
+/// the calls happen. It is never called where the kernel has no such filters. `with_tests` adds some
+/// microseconds to each `stat`.
+pub fn watch_thread(with_tests: bool, report: impl Fn(Writing, &Path) + Send + 'static) {
+    let (hand_over, handed) = channel();
+    let watch = move || handed.recv().map(|listener| unobserved(|| serve(&listener, &report)));
+
+    // A filter stays with its thread, and with all that the thread starts. So the watcher is first.
+    if thread::Builder::new().name("allhands-writes".into()).spawn(watch).is_ok()
+        && let Some(listener) = install_filter(with_tests)
+    {
+        _ = hand_over.send(listener);
+    }
+}
+
+/// Starts `command`, and watches only that. See [`watch_thread`].
 ///
 /// # Errors
 /// The command or a thread cannot be started.
@@ -95,20 +115,14 @@ pub fn spawn(
     with_tests: bool,
     report: impl Fn(Writing, &Path) + Send + 'static,
 ) -> io::Result<Child> {
-    let (hand_over, handed) = channel();
-    let watch = move || handed.recv().map(|listener| unobserved(|| serve(&listener, &report)));
-    thread::Builder::new().name("allhands-writes".into()).spawn(watch)?;
-
-    // A filter stays with its thread, and with all that the thread starts.
-    let spawn_filtered = || {
-        hand_over.send(install_filter(with_tests)?).ok()?;
-        Some(unobserved(|| command.spawn()))
+    let spawn_watched = || {
+        watch_thread(with_tests, report);
+        unobserved(|| command.spawn())
     };
-    let spawned = thread::scope(|scope| {
-        let thread = thread::Builder::new().spawn_scoped(scope, spawn_filtered).ok()?;
-        thread.join().ok()?
-    });
-    spawned.unwrap_or_else(|| command.spawn())
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().spawn_scoped(scope, spawn_watched)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 fn filter(with_tests: bool) -> Vec<sock_filter> {
@@ -125,7 +139,7 @@ fn filter(with_tests: bool) -> Vec<sock_filter> {
             Shape::Open(PathArgument(_, path)) => steps.extend([
                 skip_unless(*number as u32, 4),
                 load(16 + 8 * (path + 1)),
-                step(BPF_JMP | BPF_JSET, (O_APPEND | O_TRUNC) as u32, 0, 1),
+                step(BPF_JMP | BPF_JSET, (O_APPEND | O_CREAT | O_TRUNC) as u32, 0, 1),
                 notify,
                 allow,
             ]),
@@ -145,11 +159,12 @@ fn install_filter(with_tests: bool) -> Option<OwnedFd> {
     rustix::thread::set_no_new_privs(true).ok()?;
 
     let mode = libc::SECCOMP_SET_MODE_FILTER;
-    // SAFETY: `program` describes `steps`, and the kernel copies both.
-    let listener =
-        unsafe { libc::syscall(libc::SYS_seccomp, mode, FILTER_FLAGS, &raw const program) };
-    // SAFETY: the kernel has just made this descriptor.
-    (listener >= 0).then(|| unsafe { OwnedFd::from_raw_fd(listener as i32) })
+    [FILTER_FLAGS | WAIT_KILLABLE_FLAG, FILTER_FLAGS].into_iter().find_map(|flags| {
+        // SAFETY: `program` describes `steps`, and the kernel copies both.
+        let listener = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) };
+        // SAFETY: the kernel has just made this descriptor.
+        (listener >= 0).then(|| unsafe { OwnedFd::from_raw_fd(listener as i32) })
+    })
 }
 
 /// Returns when no process has the filter any more.
@@ -180,10 +195,11 @@ fn report_call(call: &seccomp_notif, report: &impl Fn(Writing, &Path)) {
     let tell = |writing, argument| read_path(call, argument).map(|path| report(writing, &path));
     let shape = CALLS.iter().find(|(number, _)| *number == c_long::from(call.data.nr));
     match shape.map(|(_, shape)| *shape) {
-        Some(Shape::Open(path)) if call.data.args[path.1 + 1] as i32 & O_TRUNC == 0 => {
-            tell(Writing::Append, path)
-        }
-        Some(Shape::Open(path)) => tell(Writing::Truncate, path),
+        Some(Shape::Open(path)) => match call.data.args[path.1 + 1] as i32 {
+            flags if flags & O_TRUNC != 0 => tell(Writing::Truncate, path),
+            flags if flags & O_APPEND != 0 => tell(Writing::Append, path),
+            _ => tell(Writing::Create, path),
+        },
         Some(Shape::Remove(path)) => tell(Writing::Remove, path),
         Some(Shape::Rename(from, to)) => {
             let both = [tell(Writing::Remove, from), tell(Writing::RenameOnto, to)];

@@ -63,8 +63,8 @@ pub struct ChangedItem {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     pub writing: Writing,
-    /// Whether the file was opened for reading, before it was replaced.
-    pub was_read: bool,
+    /// When the file was last opened for reading before it was replaced, by the monotonic clock.
+    pub read_at_us: Option<u64>,
     /// Whether it was opened for both appending and reading, which most programs only append with.
     pub may_be_read: bool,
 }
@@ -89,7 +89,7 @@ pub enum Writing {
 impl Usage {
     /// Adds a `later` use of the same file.
     pub fn add(&mut self, later: Self) {
-        self.was_read |= later.was_read;
+        self.read_at_us = self.read_at_us.max(later.read_at_us);
         self.may_be_read |= later.may_be_read;
         self.writing = match (self.writing, later.writing) {
             (first @ Writing::Appended { .. }, Writing::Appended { .. }) => first,

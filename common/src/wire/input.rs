@@ -5,12 +5,18 @@
 //! The first piece is only a peek. `run` consumes none of its input before the program has read
 //! some.
 
+use core::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::bulk::Bulk;
 
 /// The largest piece. The leader holds one for each program.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
+
+/// How often both sides ask the leader, before the program has read anything and after.
+pub const IDLE_INTERVAL: Duration = Duration::from_millis(100);
+pub const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct InputPiece {

@@ -53,7 +53,7 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
         )
     if type(error) is ValueError and "read-only" in parts.text:
         is_run = STARTUP.run_id is not None
-        folder = "a folder of `allhands run --share`" if is_run else "allhands.init(share=...)"
+        folder = "a folder of `allhands run --share`" if is_run else "the working directory"
         trace += (
             "Large arrays, and memmaps on a cluster, are read-only in tasks. Return the new "
             f"values, or have each task write a file of its own into {folder}"

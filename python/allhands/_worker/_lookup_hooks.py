@@ -18,11 +18,13 @@ import re
 import site
 import sys
 import traceback
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from stat import S_ISREG
 from types import FunctionType
-from typing import Any
+from typing import IO, Any, cast
 
 from allhands import _native, _reads
 from allhands._native import STARTUP
@@ -152,10 +154,37 @@ def _watch_opens() -> None:
             raise
         if mode not in ("r", "rb") and not isinstance(file, int):
             _workspace.written_files.add(opened)
+            if "a" in mode:
+                _watch_position(opened, os.path.abspath(os.fsdecode(file)))
         return opened
 
     # Pickle finds a function by its module and name.
     sys.modules[original.__module__].open = io.open = builtins.open = _Unbound(watched_open)  # type: ignore[attr-defined]
+
+
+def _watch_position(opened: IO[Any], path: str) -> None:
+    """Notice if the user's code makes what it appends depend on the file, as for a header."""
+    # With a reference to its own methods, a file that is dropped would stay open.
+    reference = weakref.ref(opened)
+
+    def call(name: str, *args: int) -> int:
+        # In `open(path, "a").tell()`, the file is gone by now.
+        file = reference() or io.FileIO(path, "a")
+        return cast(int, getattr(type(file), name)(file, *args))
+
+    def tell() -> int:
+        position = call("tell")
+        if position == 0 and not is_installed(_caller()[1]):
+            _native.note_inspection(path)
+        return position
+
+    def seek(*args: int) -> int:
+        position = call("seek", *args)
+        if (position == 0 or args[1:] != (os.SEEK_END,)) and not is_installed(_caller()[1]):
+            _native.note_inspection(path)
+        return position
+
+    vars(opened).update(tell=tell, seek=seek)
 
 
 def _watch_checks() -> None:
@@ -166,16 +195,30 @@ def _watch_checks() -> None:
     @functools.wraps(stat, assigned=("__name__", "__qualname__", "__doc__"))
     def watched_stat(path: Any, **options: Any) -> Any:
         try:
-            return stat(path, **options)
+            found = stat(path, **options)
         except FileNotFoundError:
             if options.get("dir_fd") is None and not is_installed(_caller()[1]):
                 _native.note_miss(os.fsdecode(path), is_read=False)
             raise
 
+        is_empty = found.st_size == 0 and S_ISREG(found.st_mode)
+        if is_empty and not isinstance(path, int) and _user_wants_length():
+            _native.note_inspection(os.fsdecode(path))
+        return found
+
     os.stat = watched_stat
     watched_stat.__module__ = "os"
     for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
         functions.add(watched_stat)
+
+
+def _user_wants_length() -> bool:
+    """Whether the user's code gets the result of this `os.stat`, unlike that of `exists`."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_globals is not globals() and frame.f_code.co_name not in ("stat", "getsize"):
+            file = frame.f_code.co_filename
+            return not is_installed(file) and not file.startswith("<frozen")
+    return False
 
 
 def guard_searches() -> None:

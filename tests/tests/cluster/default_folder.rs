@@ -82,6 +82,22 @@ fn folder_writer() {
     pool().run((0..6).map(delayed(report))).unwrap();
     assert!(read("report").parse::<u8>().unwrap() < 6);
 
+    // What an earlier task has read does not make an update of a later one's write.
+    pool().run((0..6).map(delayed(|_: u8| read("rows.csv")))).unwrap();
+    pool().run((0..6).map(delayed(log))).unwrap();
+
+    // On one machine there would be one header, and one task would get the claim.
+    let with_header = |n: u8| {
+        let mut table = appender("table.csv");
+        let header = if table.metadata().unwrap().len() == 0 { "n\n" } else { "" };
+        writeln!(table, "{header}{n}").unwrap();
+    };
+    let claim = |_: u8| File::create_new("claim").is_ok();
+    let error = pool().run((0..6).map(delayed(with_header))).unwrap_err().to_string();
+    assert!(error.contains("table.csv"), "{error}");
+    let error = pool().run((0..6).map(delayed(claim))).unwrap_err().to_string();
+    assert!(error.contains("claim"), "{error}");
+
     // A task that panics still returns its files, and a link is among them.
     let crash = || {
         fs::write("crash.log", "why").unwrap();

@@ -18,6 +18,7 @@ use allhands_common::net::local;
 use allhands_common::resident::ValueId;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
 use allhands_common::wire::resident::ToReplica;
+use rustix::io::ioctl_fionread;
 use rustix::process::{Pid, Signal, getppid, kill_process};
 use serde_json::Value;
 
@@ -640,4 +641,60 @@ pub(crate) fn input_is_sent_once_the_program_reads_it() {
     let (job, _) = piped("echo mine", &["--detach"], "wc -l >count");
     assert_refused(&mut user.allhands(&["collect", job.trim()]), "has read its standard input");
     assert_eq!(files_in(&user.project.directory).len(), 1);
+}
+
+pub(crate) fn program_fails_if_it_reads_input_that_a_restart_has_lost() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "2"]) else { return };
+    let user = User::new(&dev);
+    let mut command = user.script(&[], &format!("read first; {WAIT} cat >rest"));
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut following = command.spawn().unwrap();
+    let mut input = following.stdin.take().unwrap();
+    input.write_all(b"first\nsecond\n").unwrap();
+
+    // The second line is in the program's pipe, so `run` has consumed it.
+    let worker = user.take_pid("worker");
+    eventually("the input is consumed", || (ioctl_fionread(&input) == Ok(0)).then_some(()));
+    kill_9(worker);
+    user.open_gate();
+
+    let ended = following.wait_with_output().unwrap();
+    let errors = String::from_utf8(ended.stderr).unwrap();
+    assert!(!ended.status.success() && errors.contains("more of its standard input"), "{errors}");
+    assert_eq!(files_in(&user.project.directory).len(), 1);
+}
+
+pub(crate) fn script_fails_if_it_misses_a_file_or_leaves_one_on_its_worker() {
+    with_both_kinds_of_workers(|dev, _| {
+        let user = User::new(dev);
+        let script = |flag: &str, text: &str| {
+            fs::write(user.project.directory.join("job.sh"), text).unwrap();
+            user.allhands(&["run", flag, "--files=job.sh", "sh", "job.sh"])
+        };
+
+        for text in ["[ -f in.txt ] || touch done", r#"name=in; cat "$name.txt" | wc -l >count"#] {
+            assert_refused(&mut script("--share=", text), "has looked for in.txt");
+        }
+        let moves = r#"name=moved; cat in.txt >"/tmp/$name-$$" && rm in.txt"#;
+        assert_refused(&mut script("--share=.", moves), "has written /tmp/moved-");
+        assert_eq!(files_in(&user.project.directory).len(), 2);
+    });
+}
+
+pub(crate) fn rows_of_several_jobs_are_joined_in_a_shared_file() {
+    with_both_kinds_of_workers(|dev, _| {
+        let user = User::new(dev);
+        let scripts = ["echo a >>in.txt", "echo b >>in.txt", "echo inputc >in.txt"];
+        let [first, second, rewriter] = scripts.map(|script| user.detach_script(script));
+        fs::write(user.project.directory.join("in.txt"), "input\n").unwrap();
+
+        for job in [&first, &second, &first] {
+            output(&mut user.allhands(&["collect", job]));
+        }
+        assert_refused(&mut user.allhands(&["collect", &rewriter]), "in.txt");
+        assert_eq!(user.read("in.txt"), "input\na\nb\n");
+
+        output(&mut user.allhands(&["collect", "--into=copy", &first]));
+        assert_eq!(user.read("copy/in.txt"), "inputa\n");
+    });
 }

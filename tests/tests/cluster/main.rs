@@ -144,6 +144,9 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         drivers::program_fails_if_it_misses_a_file_or_a_variable,
         drivers::rows_are_appended_to_an_output_once,
         drivers::input_is_sent_once_the_program_reads_it,
+        drivers::program_fails_if_it_reads_input_that_a_restart_has_lost,
+        drivers::script_fails_if_it_misses_a_file_or_leaves_one_on_its_worker,
+        drivers::rows_of_several_jobs_are_joined_in_a_shared_file,
         tools::each_tool_has_its_own_libraries_and_other_commands_have_none,
         tools::script_goes_with_its_interpreter,
         tools::conda_environment_travels_with_what_its_activation_has_set,
@@ -382,8 +385,16 @@ fn main() {
         running::AS_CHURNER => return running::be_churner(&words[1]),
         _ => {}
     }
+
+    // Workers get a /tmp of their own, in which they see only this directory of ours.
+    let temporary = tempfile::Builder::new().prefix("t").tempdir().unwrap();
+    std::fs::set_permissions(&temporary, std::os::unix::fs::PermissionsExt::from_mode(0o1777))
+        .unwrap();
+    tempfile::env::override_temp_dir(temporary.path()).unwrap();
+
     let trials = all().into_iter().map(trial).collect();
     let conclusion = libtest_mimic::run(&Arguments::from_args(), trials);
     reuse::stop_all();
+    drop(temporary);
     conclusion.exit();
 }

@@ -284,6 +284,11 @@ pub fn note_initialized() {
     }
 }
 
+/// Whether this process runs tasks for a cluster, and notices what they do to files.
+pub fn is_observed() -> bool {
+    current().is_some() && environment::may_observe()
+}
+
 /// Records a `call` that a command of the running task may make, since commands are not observed.
 pub fn note_call(call: Call<'_>) {
     if environment::may_observe() {
@@ -300,6 +305,16 @@ pub fn note_miss(path: &Path, is_read: bool) {
     let is_news = !is_read || path.iter().any(|name| name.as_bytes().starts_with(b"."));
     if let Some(workspace) = current().filter(|_| is_news && !bytes.contains(&0)) {
         unobserved(|| workspace.observer.note(&workspace.layout, Use::Sought, bytes, &[]));
+    }
+}
+
+/// Called by an interpreter when the program's own code has found this file empty, or goes back in
+/// it after opening it to append. What it appends may then depend on the rows of others.
+pub fn note_inspection(path: &Path) {
+    allhands_calls::observed_program::note_inspection(path);
+    if let Some(workspace) = current() {
+        let path = path.as_os_str().as_bytes();
+        unobserved(|| workspace.observer.note(&workspace.layout, Use::Inspected, path, &[]));
     }
 }
 

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use allhands_common::wire::folder::{Usage, Writing};
+use allhands_os::cell::monotonic_us;
 use allhands_os::disk::is_full;
 use allhands_worker::folder::mount::Fault;
 use fuser::Errno;
@@ -52,11 +53,12 @@ impl Tree {
         if let Ok(node) = self.node(id) {
             match flags.contains(OFlags::APPEND) {
                 true => node.usage.may_be_read |= flags.contains(OFlags::RDWR),
-                false => node.usage.was_read |= flags & OFlags::ACCMODE != OFlags::WRONLY,
+                false if flags & OFlags::ACCMODE == OFlags::WRONLY => {}
+                false => node.usage.read_at_us = Some(monotonic_us()),
             }
             // To read a file after appending to it is to read the rows of others too.
             let usage = node.usage;
-            if usage.was_read && matches!(usage.writing, Writing::Appended { .. }) {
+            if usage.read_at_us.is_some() && matches!(usage.writing, Writing::Appended { .. }) {
                 self.note_change(id, usage);
             }
         }
@@ -95,7 +97,7 @@ impl Tree {
 
         let handle = self.open_for_writing(thread, id, writing)?;
         let may_be_read = flags.contains(OFlags::APPEND | OFlags::RDWR);
-        self.note_change(id, Usage { writing, was_read: false, may_be_read });
+        self.note_change(id, Usage { writing, read_at_us: None, may_be_read });
         Ok(handle)
     }
 

@@ -24,6 +24,8 @@ pub(crate) enum Mention {
     /// The shell searches for it.
     Pattern(Vec<u8>),
     Appended(Vec<u8>),
+    /// The shell's `test` asks about it.
+    Tested(Vec<u8>),
 }
 
 /// Looks up the body of an exported function.
@@ -34,6 +36,11 @@ pub(crate) fn mentions(text: &[u8], bodies: Bodies<'_>) -> Vec<Mention> {
     let mut finder = Finder { found: Vec::new(), bodies, called: Vec::new(), directory };
     finder.text(text, 0);
     finder.found
+}
+
+/// What stands between quotes in `code` of another language.
+pub(crate) fn strings(code: &[u8]) -> impl Iterator<Item = &[u8]> {
+    code.split(|byte| matches!(byte, b'"' | b'\'')).skip(1).step_by(2)
 }
 
 struct Finder<'a> {
@@ -111,6 +118,9 @@ impl Finder<'_> {
                 let target = target.and_then(|target| self.resolve(target));
                 self.directory = target.map(|target| [&target[..], b"/"].concat());
             }
+            b"test" | b"[" | b"[[" => {
+                arguments.iter().for_each(|word| self.add(word.path(), Mention::Tested));
+            }
             b"tee"
                 if has_flag(arguments, b"a")
                     || arguments.iter().any(|word| word.text == b"--append") =>
@@ -121,8 +131,7 @@ impl Finder<'_> {
             _ if is_shell(name) || name == b"eval" => self.inner_text(&code, shells),
             // In another language, the name of a file is a string.
             _ if !code.is_empty() => {
-                let strings = code.split(|byte| matches!(byte, b'"' | b'\'')).skip(1).step_by(2);
-                for string in strings.filter(|string| !string.contains(&EXPANSION)) {
+                for string in strings(&code).filter(|string| !string.contains(&EXPANSION)) {
                     self.add(Some(string.into()), Mention::Path);
                 }
             }

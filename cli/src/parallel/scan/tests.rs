@@ -86,7 +86,7 @@ fn appended_files_are_found() {
     ];
     check_mentions(&cases, |mention| match mention {
         Mention::Appended(path) => Some(path),
-        Mention::Path(_) | Mention::Pattern(_) => None,
+        Mention::Path(_) | Mention::Pattern(_) | Mention::Tested(_) => None,
     });
 }
 
@@ -105,7 +105,7 @@ fn only_words_that_may_be_opened_stand_for_files() {
     ];
     check_mentions(&cases, |mention| match mention {
         Mention::Path(path) | Mention::Pattern(path) => Some(path),
-        Mention::Appended(_) => None,
+        Mention::Appended(_) | Mention::Tested(_) => None,
     });
 }
 

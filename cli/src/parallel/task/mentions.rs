@@ -2,6 +2,7 @@
 //! This takes the place of the observer, which would take every word of the text for a file.
 
 use std::ffi::OsStr;
+use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use allhands::interpreter::trees::expand_home;
@@ -10,13 +11,10 @@ use allhands_common::options::process::placement;
 use allhands_os::observe::{Call, unobserved};
 
 use super::Instructions;
+use crate::complaints::missed_paths;
 use crate::parallel::scan::files::{Mention, mentions};
-use crate::parallel::scan::scan;
-use crate::parallel::script_variables::script_texts;
+use crate::parallel::scripts::mentions_of_scripts;
 use crate::parallel::shell::function_name;
-
-/// What the C library says of a missing file.
-const MISSING: &[u8] = b"No such file or directory";
 
 /// Call this before the command starts.
 pub(super) fn report_text(text: &[u8], instructions: &Instructions) {
@@ -25,57 +23,52 @@ pub(super) fn report_text(text: &[u8], instructions: &Instructions) {
         let (_, body) = variables.find(|(variable, _)| function_name(variable) == Some(name))?;
         Some(body.as_ref()?.as_bytes())
     };
+    if !workspace::is_observed() {
+        return;
+    }
     let mut all = mentions(text, &bodies);
+    all.extend(unobserved(|| mentions_of_scripts(text)));
 
     workspace::note_call(Call::StartsCommand);
     for mention in &all {
         match mention {
             Mention::Path(path) => workspace::note_call(Call::PassesArgument(&expand(path))),
             Mention::Pattern(pattern) => workspace::note_call(Call::Searches(&expand(pattern))),
-            Mention::Appended(_) => {}
+            Mention::Appended(_) | Mention::Tested(_) => {}
         }
     }
 
-    // A mount sees for itself how each file is written.
-    if placement().workspace.is_some() && placement().mount_holder.is_none() {
-        let scripts = unobserved(|| script_texts(&scan(text)));
-        all.extend(scripts.iter().flat_map(|script| mentions(script, &bodies)));
-        only_appended(&all).for_each(|path| workspace::note_call(Call::Appends(&expand(path))));
+    // A mount sees for itself which files are read.
+    let sees_reads = placement().mount_holder.is_some();
+    let is_empty = |path: &[u8]| {
+        let stat = unobserved(|| fs::metadata(OsStr::from_bytes(&expand(path))));
+        !stat.is_ok_and(|stat| stat.len() > 0)
+    };
+    for path in appended_and_named(&all) {
+        if !sees_reads || all.contains(&Mention::Tested(path.into())) && is_empty(path) {
+            workspace::note_call(Call::Inspects(&expand(path)));
+        }
     }
 }
 
-/// The files that are named only to append to them. Any other use may rewrite what was there.
-fn only_appended(all: &[Mention]) -> impl Iterator<Item = &[u8]> {
+/// The files that are appended to, and also named for something else. The rows may then depend on
+/// what was there, as a header does.
+fn appended_and_named(all: &[Mention]) -> impl Iterator<Item = &[u8]> {
     let count = |mention: Mention| all.iter().filter(|other| **other == mention).count();
     all.iter().filter_map(move |mention| match mention {
         Mention::Appended(path) => {
             let appends = count(Mention::Appended(path.clone()));
-            (count(Mention::Path(path.clone())) == appends).then_some(&path[..])
+            (count(Mention::Path(path.clone())) > appends).then_some(&path[..])
         }
-        Mention::Path(_) | Mention::Pattern(_) => None,
+        Mention::Path(_) | Mention::Pattern(_) | Mention::Tested(_) => None,
     })
 }
 
-/// Reports the files that a script or a tool says it has missed. In a pipeline, or without
-/// `set -e`, the command may well have succeeded without them.
+/// Reports the files that a script or a tool says it has missed.
 pub(super) fn report_complaints(stderr: &[u8]) {
-    for path in stderr.split(|&byte| byte == b'\n').flat_map(missed_paths) {
+    for path in missed_paths(stderr) {
         workspace::note_call(Call::PassesArgument(path));
     }
-}
-
-/// A message has the path in quotes, or else just before its cause.
-fn missed_paths(line: &[u8]) -> Vec<&[u8]> {
-    // Dash shortens the cause.
-    let cause = memchr::memmem::find(line, MISSING);
-    let Some(at) = cause.or_else(|| Some(line.strip_suffix(b"No such file")?.len())) else {
-        return Vec::new();
-    };
-
-    let quoted = line.split(|byte| b"'\"".contains(byte)).skip(1).step_by(2);
-    let before = line[..at].strip_suffix(b": ").filter(|text| !text.ends_with(b"'"));
-    let last_word = before.and_then(|text| text.rsplit(|&byte| byte == b' ').next());
-    quoted.chain(last_word).collect()
 }
 
 fn expand(path: &[u8]) -> Vec<u8> {
@@ -87,22 +80,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn complaints_name_the_missed_file() {
-        for (line, paths) in [
-            ("cat: ../a: No such file or directory", &["../a"][..]),
-            ("ls: cannot access '../a b': No such file or directory", &["../a b"]),
-            ("FileNotFoundError: [Errno 2] No such file or directory: '../a'", &["../a"]),
-            ("s.sh: 1: cannot open ../a: No such file", &["../a"]),
-            ("reading '../a'", &[]),
-        ] {
-            let paths = Vec::from_iter(paths.iter().map(|path| path.as_bytes()));
-            assert_eq!(missed_paths(line.as_bytes()), paths, "{line}");
-        }
-    }
-
-    #[test]
-    fn file_that_is_also_rewritten_is_no_append() {
+    fn file_that_is_only_appended_to_is_not_inspected() {
         let all = mentions(b"echo >>a; echo >b; echo >>b; x | tee -a c >>a", &|_| None);
-        assert_eq!(Vec::from_iter(only_appended(&all)), [b"a", b"a", b"c"]);
+        assert_eq!(Vec::from_iter(appended_and_named(&all)), [b"b"]);
     }
 }

@@ -1,6 +1,6 @@
 //! One start of a program, from its checkpoints to its last save.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
@@ -117,12 +117,14 @@ impl Attempt<'_> {
         let notes =
             Notes::create(&notes_file).context("cannot make a file for the program's notes")?;
 
-        // Only there can an append be taken for a new version of the user's file.
+        // Among earlier outputs, an unseen append would be taken for a new version of the user's
+        // file. A shell is not observed in any other way.
         let driver = &surroundings().driver;
-        let is_watched = driver.has_earlier_outputs && root.is_some();
-        let notes_file =
-            CString::new(notes_file.as_os_str().as_bytes()).ok().filter(|_| is_watched);
-        let watch = notes_file.map(|notes_file| Watch { notes_file, with_tests: may_be_shell });
+        let has_earlier_outputs = driver.has_earlier_outputs && root.is_some();
+        let is_watched = has_earlier_outputs || may_be_shell && workspace::is_observed();
+        let with_tests = has_earlier_outputs && may_be_shell;
+        let notes_file = CString::new(notes_file.as_os_str().as_bytes())?;
+        let watch = is_watched.then(|| Watch { notes_file: notes_file.clone(), with_tests });
         let mut saver = Saver::new(saver_uplink, settings, root, copier, warnings, notes);
 
         let feeder = driver.input.map(|source| Feeder::new(source, feeder_uplink)).transpose()?;
@@ -168,8 +170,8 @@ impl Attempt<'_> {
 
             // Saving must not hold up the end of an attempt that the cluster has given up, so an
             // error ends the process before the scope waits for the thread.
-            let finished =
-                run_to_end(&mut command, watch, group, reporter, poll).inspect_err(super::fail)?;
+            let finished = run_to_end(&mut command, watch, &notes_file, group, reporter, poll)
+                .inspect_err(super::fail)?;
             drop(is_running);
             anyhow::Ok((finished, feeding.join().ok().flatten()))
         })?;
@@ -193,6 +195,7 @@ impl Attempt<'_> {
 fn run_to_end(
     command: &mut Command,
     watch: Option<Watch>,
+    notes_file: &CStr,
     group: &OnceLock<Pid>,
     reporter: &mut Reporter<'_>,
     mut poll: impl FnMut(&mut Reporter<'_>) -> anyhow::Result<Option<DriverOrders>>,
@@ -213,7 +216,7 @@ fn run_to_end(
     group.get_or_init(|| Pid::from_child(&child));
 
     let mut stopper = Stopper::new(helpers);
-    let status = reporter.forward_output(child, &guard, |reporter| {
+    let status = reporter.forward_output(child, &guard, notes_file, |reporter| {
         if let Some(grace_ms) = poll(reporter)?.and_then(|orders| orders.grace_ms)
             && stopper.order(Duration::from_millis(grace_ms))
         {

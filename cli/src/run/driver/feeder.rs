@@ -11,16 +11,12 @@ use std::time::{Duration, Instant};
 use allhands_common::options::surroundings::DriverInput;
 use allhands_common::wire::admin::AdminResponse;
 use allhands_common::wire::driver::DriverReport;
-use allhands_common::wire::input::InputDemand;
+use allhands_common::wire::input::{BUSY_INTERVAL, IDLE_INTERVAL, InputDemand};
 use bytes::{Buf, Bytes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionbio, ioctl_fionread};
 
 use super::uplink::Uplink;
-
-/// How often the leader is asked, before the program has read anything and after.
-const IDLE_INTERVAL: Duration = Duration::from_millis(100);
-const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// After this long without a word of `allhands run`, it has detached. That is twice the time for
 /// which it tries to find a new leader.

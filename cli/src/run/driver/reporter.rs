@@ -1,12 +1,14 @@
 //! Sends the leader what a program prints. Nothing is dropped: a program that
 //! prints faster than the log commits has to wait.
 
+use std::ffi::CStr;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
+use allhands_calls::observed_program::note_complaint;
 use allhands_common::wire::driver::{DriverReport, PRINTOUT_BYTES_MAX};
 use allhands_common::wire::printout::{Printout, Stream};
 use anyhow::Context;
@@ -15,6 +17,7 @@ use rustix::io::ioctl_fionread;
 
 use super::guard::Guard;
 use super::uplink::Uplink;
+use crate::complaints::missed_paths;
 
 /// The most bytes of one read. A printout is sent before two more might not fit.
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -57,6 +60,7 @@ impl<'a> Reporter<'a> {
         &mut self,
         mut child: Child,
         guard: &Guard,
+        notes_file: &CStr,
         mut attend: impl FnMut(&mut Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<ExitStatus> {
         let out = child.stdout.take().map(|it| (Stream::Out, File::from(OwnedFd::from(it))));
@@ -71,7 +75,7 @@ impl<'a> Reporter<'a> {
             let status = child.try_wait()?;
             let must_wait = attend(self)?;
             for (stream, pipe) in &mut pipes {
-                self.read_waiting(*stream, pipe)?;
+                self.read_waiting(*stream, pipe, notes_file)?;
             }
             if let Some(status) = status.filter(|_| !must_wait) {
                 return self.flush().map(|()| status);
@@ -87,12 +91,21 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    fn read_waiting(&mut self, stream: Stream, pipe: &mut File) -> anyhow::Result<()> {
+    fn read_waiting(
+        &mut self,
+        stream: Stream,
+        pipe: &mut File,
+        notes_file: &CStr,
+    ) -> anyhow::Result<()> {
         let mut left = ioctl_fionread(&*pipe).map_err(io::Error::from)? as usize;
         while left > 0 {
             let mut bytes = vec![0; left.min(READ_BYTES_MAX)];
             pipe.read_exact(&mut bytes).context("cannot read the program's output")?;
             left -= bytes.len();
+            if stream == Stream::Err {
+                missed_paths(&bytes).for_each(|path| note_complaint(notes_file, path));
+            }
+
             self.printout.push(stream, &bytes);
             if !self.has_room() {
                 self.flush()?;

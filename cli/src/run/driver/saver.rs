@@ -163,7 +163,7 @@ impl<'a> Saver<'a> {
 
         // The next start must find a checkpoint whole.
         for file in changed.iter_mut().filter(|file| self.settings.is_checkpoint(&file.path)) {
-            if matches!(file.kind, FileKind::Append(_)) {
+            if matches!(file.kind, FileKind::Append(_) | FileKind::Extended { .. }) {
                 file.kind = FileKind::Plain;
             }
         }

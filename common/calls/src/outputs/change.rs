@@ -46,6 +46,8 @@ pub enum FileKind {
     Link,
     /// What the task has added to the end of the file.
     Append(AppendId),
+    /// The whole of a shared file, to which a whole program has only added. Only a save has this.
+    Extended { id: AppendId, after_bytes: u64 },
 }
 
 impl FileKind {
@@ -55,6 +57,9 @@ impl FileKind {
             Self::Anew => vec![b'n'],
             Self::Link => vec![b'l'],
             Self::Append(AppendId(id)) => [b"a", &id[..]].concat(),
+            Self::Extended { id: AppendId(id), after_bytes } => {
+                [b"e", &id[..], &after_bytes.to_le_bytes()].concat()
+            }
         }
     }
 
@@ -64,6 +69,13 @@ impl FileKind {
             [b'l', rest @ ..] => (Self::Link, rest),
             [b'a', rest @ ..] if let Some((id, rest)) = rest.split_first_chunk() => {
                 (Self::Append(AppendId(*id)), rest)
+            }
+            [b'e', rest @ ..]
+                if let Some((id, rest)) = rest.split_first_chunk()
+                    && let Some((length, rest)) = rest.split_first_chunk() =>
+            {
+                let after_bytes = u64::from_le_bytes(*length);
+                (Self::Extended { id: AppendId(*id), after_bytes }, rest)
             }
             _ => (Self::Plain, path),
         }

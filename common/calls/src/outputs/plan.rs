@@ -260,9 +260,16 @@ impl OutputReceiver {
     ) -> io::Result<Edits> {
         let mut spared = None;
         let mut changes_others = has_appends;
-        for (ReceivedChange { path, change, .. }, plan) in changes.iter().copied().zip(plans) {
+        for (ReceivedChange { path, change, attributes, .. }, plan) in
+            changes.iter().copied().zip(plans)
+        {
             let is_directory = plan.found.as_ref().is_some_and(|it| it.stat.is_dir());
-            if !plan.is_done && !is_directory && *change != Change::Directory {
+            // A second run may write a script of the first again.
+            let has_mode = |found: &Found| {
+                attributes.mode_after(&found.stat, false) == attributes::of(&found.stat).mode
+            };
+            let is_repeated = !plan.has_other_contents && plan.found.as_ref().is_some_and(has_mode);
+            if !plan.is_done && !is_repeated && !is_directory && *change != Change::Directory {
                 self.check_protection(task, path, plan.found.as_ref())?;
             }
 

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::archive::{ArchiveReader, BlobReader, OpenArchive};
 use super::attributes::OutputAttributes;
-use super::change::Change;
+use super::change::{Change, FileKind};
 use super::provenance::{Predecessors, Provenance};
 use super::{FindArchive, OutputReceiver, ReceivedChange, bad_result, hash_path};
 use crate::arrays::mapping::Mapping;
@@ -96,6 +96,23 @@ pub struct SavedFile {
     pub change: Change,
     pub attributes: OutputAttributes,
     pub contents: Vec<Extent>,
+}
+
+impl SavedFile {
+    /// Turns a file that was only extended into the append of its new rows.
+    pub fn keep_only_new_rows(&mut self) {
+        let Change::File { contents, kind, .. } = &mut self.change else { return };
+        let FileKind::Extended { id, after_bytes } = *kind else { return };
+        (*kind, contents.bytes) =
+            (FileKind::Append(id), contents.bytes.saturating_sub(after_bytes));
+
+        let mut old_bytes = after_bytes;
+        for extent in &mut self.contents {
+            let skipped = old_bytes.min(extent.bytes);
+            (extent.offset, extent.bytes) = (extent.offset + skipped, extent.bytes - skipped);
+            old_bytes -= skipped;
+        }
+    }
 }
 
 type Row = (Entry, OutputAttributes, Vec<Extent>);

@@ -4,6 +4,7 @@ mod conflicts;
 mod databases;
 mod keeping;
 mod model;
+mod overlaps;
 mod simulated_disk;
 mod support;
 

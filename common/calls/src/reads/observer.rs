@@ -231,7 +231,7 @@ pub(super) fn observe(call: Call<'_>) {
         Call::ChecksExistence(path) | Call::Reads(path) | Call::Found(path) => {
             add_path(Use::Examined, path);
         }
-        Call::Opens(path) => add_path(Use::Opened, path),
+        Call::Opens(path) | Call::OpensToAppend(path) => add_path(Use::Opened, path),
         Call::LinksTo(path) => add_path(Use::Passed, path),
         Call::LoadsLibrary(path) if path.contains(&b'/') => add_path(Use::Opened, path),
         Call::Lists(path) => add_path(Use::Listed, path),
@@ -282,6 +282,8 @@ pub(super) fn observe(call: Call<'_>) {
         Call::LoadsLibrary(_)
         | Call::Replaces(_)
         | Call::Overwrites(_)
+        | Call::Inspects(_)
+        | Call::Claims(_)
         | Call::FailedToWrite(_)
         | Call::Locks { .. }
         | Call::MayLackSpace { .. } => {}

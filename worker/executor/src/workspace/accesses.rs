@@ -47,10 +47,16 @@ pub(super) enum Use {
     Found,
     /// It was opened for reading before it was written.
     Opened,
+    /// It was opened for both appending and reading.
+    OpenedToAppend,
+    /// The user's own code has found it empty, or has gone back in it after opening it to append.
+    Inspected,
     Written,
     Appended,
     Overwritten,
     Replaced,
+    /// It was made by a call that would have failed if another task had made it first.
+    Claimed,
     Removed,
     MadeDirectory,
     Locked,
@@ -59,21 +65,26 @@ pub(super) enum Use {
     Searched,
     /// The record has the name of a library.
     Loaded,
-    /// A command was started, or `TMPDIR` was written to. The record has no path.
+    /// `TMPDIR` was written to. The record has no path.
     Untracked,
+    /// A command was started. The record has no path.
+    Command,
 }
 
 impl Use {
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 20] = [
         Self::Missed,
         Self::Sought,
         Self::Checked,
         Self::Found,
         Self::Opened,
+        Self::OpenedToAppend,
+        Self::Inspected,
         Self::Written,
         Self::Appended,
         Self::Overwritten,
         Self::Replaced,
+        Self::Claimed,
         Self::Removed,
         Self::MadeDirectory,
         Self::Locked,
@@ -81,6 +92,7 @@ impl Use {
         Self::Searched,
         Self::Loaded,
         Self::Untracked,
+        Self::Command,
     ];
 
     pub(super) const MISSES: [Self; 3] = [Self::Missed, Self::Sought, Self::Checked];
@@ -146,6 +158,8 @@ pub(super) struct Accesses {
     pub(super) unjudged: Unjudged,
     /// Whether files may have changed of which there is no record.
     pub(super) has_untracked: bool,
+    /// Whether a command is a cause of that.
+    pub(super) has_command: bool,
 }
 
 /// What the task has tried to read since the program was last asked.
@@ -166,6 +180,7 @@ impl Accesses {
         let path = Path::new(OsStr::from_bytes(&subject));
         match how {
             Use::Untracked => self.has_untracked = true,
+            Use::Command => (self.has_untracked, self.has_command) = (true, true),
             Use::Loaded => self.unjudged.libraries.push(path.into()),
             Use::Searched => {
                 // The directory begins with a slash, and has no two in a row.
@@ -197,6 +212,7 @@ impl Accesses {
         }
         self.unjudged.searches.extend(other.unjudged.searches);
         self.has_untracked |= other.has_untracked;
+        self.has_command |= other.has_command;
     }
 
     pub(super) fn of_path(&self, worker_path: &Path) -> Uses {

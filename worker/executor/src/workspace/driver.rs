@@ -3,8 +3,8 @@
 
 mod notes;
 
-use std::fs::Metadata;
-use std::io;
+use std::fs::{File, Metadata};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -12,8 +12,9 @@ pub use allhands_calls::observed_program::start as observe_program;
 use allhands_calls::outputs::appends::AppendId;
 use allhands_calls::outputs::attributes::OutputAttributes;
 use allhands_calls::outputs::change::FileKind;
-use allhands_common::options::process::surroundings;
+use allhands_common::options::process::{placement, surroundings};
 use allhands_common::wire::folder::Attributes;
+use allhands_os::observe::unobserved;
 use allhands_store::attributes;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use allhands_store::tree::under_root;
@@ -62,16 +63,33 @@ pub fn changed_paths(notes: &Notes) -> io::Result<Vec<ChangedPath>> {
     // All saves have the same id for the rows, so that the user's file gets each of them once.
     let task = TaskHandle::only_running().map(|handle| handle.workspace_task().first_run);
     let id = task.filter(|_| is_understood()).map(|task| AppendId::new(task, 0, true));
-    let is_appended = |file: &&mut ChangedPath| {
-        file.stat.as_ref().is_some_and(Metadata::is_file)
-            && file.seen_at.is_none()
-            && !file.is_stray
-            && notes.has_only_appended(&file.path)
-    };
-    for file in changed.iter_mut().filter(is_appended) {
-        file.kind = id.map_or(FileKind::Plain, FileKind::Append);
+    let Some(id) = id else { return Ok(changed) };
+
+    let is_file = |file: &&mut ChangedPath| file.stat.as_ref().is_some_and(Metadata::is_file);
+    for file in changed.iter_mut().filter(is_file).filter(|file| !file.is_stray) {
+        if !layout.is_shared(&file.path) {
+            if notes.has_only_appended(&file.path) {
+                file.kind = FileKind::Append(id);
+            }
+        } else if let Some(after_bytes) = extended_after(root, &file.path, notes) {
+            file.kind = FileKind::Extended { id, after_bytes };
+        }
     }
     Ok(changed)
+}
+
+/// The length with which a shared file was sent, if the program has only added to that.
+fn extended_after(root: &Path, path: &Path, notes: &Notes) -> Option<u64> {
+    let sent = under_root(placement().trees.files.copy.as_deref()?, path);
+    let bytes = sent.metadata().map_or(0, |stat| stat.len());
+
+    // A process that is not observed may have rewritten it.
+    let hash_of_start = |file: &Path| {
+        let start = File::open(file).ok()?.take(bytes);
+        Some(blake3::Hasher::new().update_reader(start).ok()?.finalize())
+    };
+    let has_start = || bytes == 0 || hash_of_start(&sent) == hash_of_start(&under_root(root, path));
+    (notes.has_only_extended(path, bytes > 0) && unobserved(has_start)).then_some(bytes)
 }
 
 /// The pipes and sockets that the program has left, and the links that cannot come back.

@@ -8,7 +8,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use allhands_common::failure::Cause;
@@ -19,6 +19,7 @@ use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::{
     Attributes, ChangedItem, FullReply, Item, Request, Usage, Usages,
 };
+use allhands_os::cell::monotonic_us;
 use allhands_os::flag::SharedFlag;
 use allhands_os::sync::Mutex;
 use allhands_store::folder::{FolderId, split_tree_id};
@@ -44,6 +45,8 @@ pub(super) struct FolderLink {
     used_flag: Option<SharedFlag>,
     reports: Mutex<Reports>,
     has_reports: AtomicBool,
+    /// When a task has last begun while no other was running.
+    busy_since_us: AtomicU64,
 }
 
 /// What the worker has reported, and nobody has taken.
@@ -106,9 +109,21 @@ impl FolderLink {
             used_flag: flag.as_deref().map(SharedFlag::open).transpose()?,
             reports: Mutex::default(),
             has_reports: false.into(),
+            busy_since_us: 0.into(),
         };
         link.ask(&Request::WantAttributes)?;
         Ok(Some(link))
+    }
+
+    /// Notes that all earlier tasks have ended. The mount knows only when a file was read, and not
+    /// by which task.
+    #[inline]
+    pub(super) fn note_busy(&self) {
+        self.busy_since_us.store(monotonic_us(), Ordering::Relaxed);
+    }
+
+    pub(super) fn busy_since_us(&self) -> u64 {
+        self.busy_since_us.load(Ordering::Relaxed)
     }
 
     /// Whether a task may have changed a mounted workspace, or has been denied a file.

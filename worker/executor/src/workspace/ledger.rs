@@ -49,11 +49,18 @@ pub(super) struct Circumstances {
 /// What the process's other tasks have to do with a path.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Prior {
-    /// The writer and digest of what one of them has left there.
-    pub(super) remains: Option<(TaskId, [u8; 16])>,
+    pub(super) remains: Option<Left>,
     /// Whether this task is known to have changed it, and whether it may have.
     pub(super) is_claimed: bool,
     pub(super) may_take: bool,
+}
+
+/// What another task has left at a path.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Left {
+    pub(super) writer: TaskId,
+    digest: [u8; 16],
+    mode: u16,
 }
 
 pub(super) type FindPrior<'a> = &'a dyn Fn(&Path) -> Prior;
@@ -101,6 +108,10 @@ pub(super) struct Record {
 impl Record {
     pub(super) const fn modified(&self) -> Option<FileTime> {
         self.attributes.attributes.modified
+    }
+
+    pub(super) const fn left(&self) -> Left {
+        Left { writer: self.writer, digest: self.change.digest(), mode: self.in_workspace.mode }
     }
 }
 
@@ -201,14 +212,20 @@ impl Ledger {
         let examine = |(path, circumstances): (PathBuf, _)| {
             let mut own =
                 self.examine(&under_root(root, &path), &path, circumstances).transpose()?;
-            if let (Ok(own), Prior { remains: Some((writer, digest)), is_claimed, .. }) =
+            if let (Ok(own), Prior { remains: Some(left), is_claimed, .. }) =
                 (&mut own, prior(&path))
             {
+                // Nobody claims a change of attributes, so only a comparison shows it. That with a
+                // record has been made already.
+                let is_as_left = !self.records.contains_key(&path)
+                    && left.digest == own.change.digest()
+                    && left.mode == own.attributes.attributes.mode;
+
                 // It is on its way to the program already.
-                if !is_claimed && digest == own.change.digest() && own.change != Change::Directory {
+                if !is_claimed && is_as_left && own.change != Change::Directory {
                     return None;
                 }
-                own.follows = Some(writer);
+                own.follows = Some(left.writer);
             }
             Some((path, own))
         };

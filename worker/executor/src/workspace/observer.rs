@@ -212,9 +212,13 @@ impl Observer {
         let is_code = !self.is_native && is_code_file(place.program_path)
             || is_debug_information(place.program_path);
         let is_recorded = match how {
-            _ if is_output && (is_change || how == Use::Locked) => true,
-            Use::Opened | Use::Overwritten | Use::Replaced if is_output => !is_mounted,
+            _ if is_output && is_change => true,
+            Use::Locked | Use::Inspected | Use::Claimed | Use::Overwritten if is_output => true,
+            Use::Opened | Use::OpenedToAppend | Use::Replaced if is_output => !is_mounted,
             Use::Opened
+            | Use::OpenedToAppend
+            | Use::Inspected
+            | Use::Claimed
             | Use::Overwritten
             | Use::Replaced
             | Use::Appended
@@ -247,11 +251,16 @@ impl Observer {
             }
             Call::Found(path) => note(Use::Found, path),
             Call::Opens(path) => note(Use::Opened, path),
+            Call::OpensToAppend(path) => note(Use::OpenedToAppend, path),
+            Call::Inspects(path) if self.is_native || layout.runs_commands => {
+                note(Use::Inspected, path)
+            }
 
             Call::Writes(path) => note(Use::Written, path),
             Call::Appends(path) => note(Use::Appended, path),
             Call::Overwrites(path) => note(Use::Overwritten, path),
             Call::Replaces(path) => note(Use::Replaced, path),
+            Call::Claims(path) => note(Use::Claimed, path),
             Call::Removes(path) => note(Use::Removed, path),
             Call::MakesDirectory { path, is_new: true } => note(Use::MadeDirectory, path),
             Call::Locks { path, .. } => note(Use::Locked, path),
@@ -267,7 +276,7 @@ impl Observer {
                 self.note(layout, Use::Searched, directory, pattern);
             }
 
-            Call::StartsCommand => Use::Untracked.record(self.journal, [&[]; 3]),
+            Call::StartsCommand => Use::Command.record(self.journal, [&[]; 3]),
             Call::PassesArgument(argument) => {
                 possible_file_names(argument, b"=").for_each(|word| self.note_word(layout, word));
             }

@@ -23,9 +23,9 @@ use allhands_store::tree::under_root;
 use super::accesses::{Accesses, Claims, Use};
 use super::appends::Appends;
 use super::baseline::{Baseline, Changes};
-use super::folder::FolderEntry;
+use super::folder::{FolderEntry, FolderLink};
 use super::inheritance::{Inheritance, OutcomeFiles};
-use super::ledger::{ChangedPaths, Circumstances, Prior};
+use super::ledger::{ChangedPaths, Circumstances, Left, Prior};
 use super::repairs::Repairs;
 use super::tasks::TaskRecord;
 use super::writing::{Evidence, Manner};
@@ -59,8 +59,7 @@ pub(super) struct OutputTracker {
 
 #[derive(Debug)]
 struct Remains {
-    writer: TaskId,
-    digest: [u8; 16],
+    left: Left,
     /// The times of the versions that were sent from here.
     times: SortedSet<FileTime>,
 }
@@ -142,13 +141,10 @@ impl OutputTracker {
             if inheritance.is_own_writer(record.writer) {
                 self.appends.note_whole(path, record.change.contents().map(|it| it.bytes));
             }
-            let (writer, digest) = (record.writer, record.change.digest());
-            let remains = self.remains.entry(path.into()).or_insert_with(|| Remains {
-                writer,
-                digest,
-                times: SortedSet::new(),
-            });
-            (remains.writer, remains.digest) = (writer, digest);
+            let left = record.left();
+            let remains = self.remains.entry(path.into());
+            let remains = remains.or_insert_with(|| Remains { left, times: SortedSet::new() });
+            remains.left = left;
             remains.times.extend(record.modified());
         }
     }
@@ -181,9 +177,9 @@ impl OutputTracker {
         inheritance.hand_over(layout, task, calls, is_native)
     }
 
-    /// The writer and digest of what another task has left at `path`.
+    /// What the other tasks of this process have to do with `path`.
     fn remains_at(&self, path: &Path, claims: &Claims<'_>) -> Prior {
-        let remains = self.remains.get(path).map(|it| (it.writer, it.digest));
+        let remains = self.remains.get(path).map(|it| it.left);
         Prior { remains, is_claimed: claims.is_own(path), may_take: claims.may_take(path) }
     }
 
@@ -239,6 +235,7 @@ impl OutputTracker {
             baseline: &self.baseline,
             appends: &self.appends,
             accesses: claims.own,
+            busy_since_us: layout.mount().map_or(0, FolderLink::busy_since_us),
         };
         let has_lock_file = evidence.has_lock_file();
         let describe = |(path, stat): (&PathBuf, &Metadata)| {

@@ -103,7 +103,11 @@ impl Workspace {
     pub(crate) fn begin_task(&self, task: StartedTaskRef, has_several_lanes: bool) {
         attribute_to(task);
         let _resetting = has_several_lanes.then(|| self.running.lock());
-        self.task_count.fetch_add(1, Ordering::Relaxed);
+        if self.task_count.fetch_add(1, Ordering::Relaxed) == 0
+            && let Some(mount) = self.layout.mount()
+        {
+            mount.note_busy();
+        }
     }
 
     /// Ends a task for which [`Self::needs_end_task`] does not hold.

@@ -1,7 +1,7 @@
 //! Finds out how a task has written a file, which decides what becomes of an overlap with another.
 //!
 //! A mount sees every process. In a copied workspace only the calls of this process are known, and
-//! the `>>` in the commands that it starts.
+//! the appends of the commands that it starts. Any other write of a command is an update there.
 
 use std::fs::Metadata;
 use std::path::Path;
@@ -33,6 +33,17 @@ pub(super) struct Evidence<'a> {
     pub(super) baseline: &'a Baseline,
     pub(super) appends: &'a Appends,
     pub(super) accesses: &'a Accesses,
+    /// What a mount has seen read before this time concerns tasks that have ended.
+    pub(super) busy_since_us: u64,
+}
+
+/// What the running task has done with a file.
+#[derive(Clone, Copy)]
+struct Handling {
+    writing: Writing,
+    was_read: bool,
+    /// Whether it was opened for both appending and reading.
+    may_be_read: bool,
 }
 
 impl Evidence<'_> {
@@ -48,8 +59,10 @@ impl Evidence<'_> {
             return Manner::Unknown;
         }
         let uses = self.accesses.of_output(path);
-        let Usage { writing, was_read, may_be_read } =
-            self.baseline.usage(path).unwrap_or_else(|| self.observed_usage(path));
+        let Handling { writing, was_read, may_be_read } = match self.baseline.usage(path) {
+            Some(usage) => self.handling_in_mount(usage),
+            None => self.observed_handling(path),
+        };
         let is_locked = has_lock_file || uses.has(Use::Locked);
 
         // SQLite locks its files in a way that the observer does not see.
@@ -59,8 +72,10 @@ impl Evidence<'_> {
         let is_understood = surroundings().files.are_judged;
 
         match writing {
-            // A task that has found the file missing may have begun it with a header.
-            Writing::Appended { .. } if uses.has(Use::Sought) => Manner::Update,
+            // A task that has found the file missing or empty may have begun it with a header.
+            Writing::Appended { .. } if uses.has_any([Use::Sought, Use::Inspected]) => {
+                Manner::Update
+            }
             Writing::Appended { .. } if was_read || is_locked && may_be_read => Manner::Update,
             Writing::Appended { after_bytes } if is_understood && after_bytes <= stat.len() => {
                 Manner::Append { after_bytes }
@@ -68,14 +83,18 @@ impl Evidence<'_> {
             // The kernel sets the time of a file that stays open when it likes. The file lacks the
             // rows of other workers, so it must never be sent whole.
             Writing::None if self.appends.knows(path) => Manner::Append { after_bytes: stat.len() },
+            // On one machine, only one task would have got it.
+            _ if uses.has(Use::Claimed) && !uses.has(Use::Removed) => Manner::Update,
             _ if stat.len() == 0 && !was_read && is_understood => Manner::Anew,
             _ if stat.len() == 0 => Manner::Unknown,
             Writing::None => Manner::Unknown,
             Writing::Appended { .. } | Writing::Edited => Manner::Update,
             _ if was_read || may_be_read || is_locked || is_database() => Manner::Update,
+            // As for an archive, the task has tried to update the file before it has made it.
+            _ if uses.has(Use::Overwritten) && uses.has(Use::WriteFailed) => Manner::Update,
             Writing::Anew if is_understood => Manner::Anew,
-            // A command may have appended unseen, so an equal file of another task is no
-            // repetition.
+            // A file that has grown may have been appended to, so an equal one of another task is
+            // no repetition.
             Writing::Unknown if (1..stat.len()).contains(&self.baseline.bytes_at_start(path)) => {
                 Manner::Update
             }
@@ -83,7 +102,12 @@ impl Evidence<'_> {
         }
     }
 
-    fn observed_usage(self, path: &Path) -> Usage {
+    fn handling_in_mount(self, Usage { writing, read_at_us, may_be_read }: Usage) -> Handling {
+        let was_read = read_at_us.is_some_and(|time| time >= self.busy_since_us);
+        Handling { writing, was_read, may_be_read }
+    }
+
+    fn observed_handling(self, path: &Path) -> Handling {
         let uses = self.accesses.of_output(path);
         let was_there = !uses.has(Use::Missed);
         let is_fresh = uses.has_any([Use::Replaced, Use::Removed]);
@@ -97,8 +121,14 @@ impl Evidence<'_> {
                 Writing::Appended { after_bytes: self.baseline.bytes_at_start(path) }
             }
             (false, false, true) => Writing::Anew,
+            // A command has written it, and nothing tells whether it has appended.
+            _ if self.accesses.has_command && !uses.has(Use::Written) => Writing::Edited,
             _ => Writing::Unknown,
         };
-        Usage { writing, was_read: uses.has(Use::Opened) && was_there, may_be_read: false }
+        Handling {
+            writing,
+            was_read: uses.has(Use::Opened) && was_there,
+            may_be_read: uses.has(Use::OpenedToAppend),
+        }
     }
 }

@@ -31,7 +31,9 @@ pub struct Notes {
     /// The start of a note that is still being written.
     unfinished: Vec<u8>,
     accesses: Accesses,
-    /// The files that the program has created by appending, and has read then.
+    /// The files that were there when the program has appended to them.
+    appended_old: SortedSet<PathBuf>,
+    /// The files that the program has appended to, and has read then.
     read_appended: SortedSet<PathBuf>,
     is_observed: bool,
     variable: Option<String>,
@@ -47,6 +49,7 @@ impl Notes {
             file: File::options().read(true).write(true).create_new(true).open(path)?,
             unfinished: Vec::new(),
             accesses: Accesses::default(),
+            appended_old: SortedSet::new(),
             read_appended: SortedSet::new(),
             is_observed: false,
             variable: None,
@@ -88,6 +91,11 @@ impl Notes {
                     .read_appended
                     .extend(observer.output_path(layout, path).map(Into::into));
             }
+            Note::AppendedToOld => {
+                return self
+                    .appended_old
+                    .extend(observer.output_path(layout, path).map(Into::into));
+            }
             Note::Missed => Use::Missed,
             Note::Tested if observer.output_path(layout, path).is_none() => return,
             Note::Sought | Note::Tested => Use::Sought,
@@ -119,10 +127,24 @@ impl Notes {
     /// Whether the program would have added to the end of the user's file at `path`. If it has
     /// looked for that file first, it may have begun its own with a header.
     pub(super) fn has_only_appended(&self, path: &Path) -> bool {
+        self.accesses.of_output(path).has(Use::Appended) && !self.has_rewritten(path)
+    }
+
+    /// The same for a shared file, which other programs may append to at the same time.
+    pub(super) fn has_only_extended(&self, path: &Path, had_rows: bool) -> bool {
+        // A shell's test for a header is not seen.
+        let is_appended = self.appended_old.contains(path) || self.has_only_appended(path);
+        is_appended
+            && (had_rows || self.is_observed)
+            && !self.has_rewritten(path)
+            && !self.read_appended.contains(path)
+    }
+
+    fn has_rewritten(&self, path: &Path) -> bool {
         let uses = self.accesses.of_output(path);
         let others = [Use::Overwritten, Use::Replaced, Use::Removed, Use::Sought];
         let is_in_removed = |above| self.accesses.of_output(above).has(Use::Removed);
-        uses.has(Use::Appended) && !uses.has_any(others) && !path.ancestors().any(is_in_removed)
+        uses.has_any(others) || path.ancestors().any(is_in_removed)
     }
 
     /// What the user's machine must judge, for a program that has ended with these changes.
