@@ -455,6 +455,10 @@ impl Run {
             self.last_default_target = None;
             self.last_override_target = None;
         }
+        if let (Some(stream), [only]) = (&self.stream, &self.parts[..]) {
+            stream.set_task_count(only.call_indices.task_count());
+        }
+
         self.appended_count += 1;
         if self.appended_count == self.groups.current_end {
             self.end_group();
@@ -598,6 +602,7 @@ impl Run {
         if part_index == 0 && !self.is_listed {
             self.stream = Stream::open(&spec.options);
         }
+        self.stream.iter().for_each(|stream| stream.set_task_count(0));
         spec.options.stream = self.stream.as_ref().map(|stream| stream.number);
 
         let number = u32::try_from(part_index).unwrap_or(u32::MAX);

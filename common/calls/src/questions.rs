@@ -58,6 +58,8 @@ pub struct StreamVersion {
     pub version: u32,
     /// Whether the iterator has ended.
     pub is_final: bool,
+    /// The version also serves this many of the batch's first tasks, which had been made by then.
+    pub task_count: u32,
 }
 
 impl Harmless {

@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::io::Read;
 use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -22,7 +23,14 @@ pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
 /// Reads a file below `/proc`. Invalid UTF-8, which process names and paths may contain, is
 /// replaced.
 pub(crate) fn read_text(file: &str) -> Option<String> {
-    Some(String::from_utf8_lossy(&fs::read(format!("/proc/{file}")).ok()?).into_owned())
+    Some(String::from_utf8_lossy(&read(file)?).into_owned())
+}
+
+/// These files claim to be empty, so `fs::read` would begin with reads of a few bytes.
+fn read(file: &str) -> Option<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(8 << 10);
+    let mut file = File::open(format!("/proc/{file}")).ok()?.take(u64::MAX);
+    file.read_to_end(&mut bytes).ok().map(|_| bytes)
 }
 
 /// The ids that a directory below `/proc` lists.
@@ -213,7 +221,7 @@ pub fn files_mapped_for_writing() -> Vec<PathBuf> {
 }
 
 fn writable_maps(process: &str) -> Vec<PathBuf> {
-    let maps = fs::read(format!("/proc/{process}/maps")).unwrap_or_default();
+    let maps = read(&format!("{process}/maps")).unwrap_or_default();
     let path = |line: &[u8]| {
         let mut fields = line.splitn(6, |byte| *byte == b' ');
         fields.nth(1).filter(|flags| matches!(flags, [_, b'w', _, b's']))?;

@@ -53,7 +53,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use allhands_calls::outputs::change::file_clock;
-use allhands_calls::questions::Question;
+use allhands_calls::questions::{Question, StreamVersion};
 use allhands_common::execution::DependencyKind;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::BatchOptions;
@@ -109,8 +109,8 @@ pub(crate) struct Workspace {
     inquiry: Inquiry,
     stray_scanner: Mutex<StrayScanner>,
     repairs: Repairs,
-    /// The last iterator that has ended, and the version that has what it has written.
-    last_stream: Mutex<Option<(u64, Option<u32>)>>,
+    /// The last batch that has come from an iterator, and what its program has said of that.
+    last_stream: Mutex<Option<(BatchId, Option<StreamVersion>)>>,
 }
 
 /// How the program's paths map to this worker.

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use allhands_common::wire::folder::{Usage, Writing};
 use allhands_os::cell::monotonic_us;
@@ -22,13 +23,25 @@ use crate::tree::{Result, SharedTree, Tree};
 const READER: u64 = 0;
 const WRITER: u64 = 1;
 
+/// The most bytes of a written file that stays in memory, and of all those of a layer.
+const MEMORY_FILE_BYTES_MAX: u64 = 64 << 10;
+const MEMORY_BYTES_MAX: u64 = 16 << 20;
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change<B> {
     Write { offset: u64, bytes: B },
     Resize(u64),
 }
 
-impl<B> Change<B> {
+impl<B: AsRef<[u8]>> Change<B> {
+    /// The length of a file that has had `before` bytes.
+    fn length_after(&self, before: u64) -> u64 {
+        match self {
+            Self::Write { offset, bytes } => before.max(offset + bytes.as_ref().len() as u64),
+            Self::Resize(bytes) => *bytes,
+        }
+    }
+
     /// What this makes of a file that was opened for `writing`.
     fn writing_after(&self, writing: Writing) -> Writing {
         // The kernel writes whole pages, and so repeats what precedes an append on its page.
@@ -122,6 +135,44 @@ impl Tree {
         }
     }
 
+    /// Makes a change in memory, and returns whether the file is small enough for that. If it is
+    /// not, it has been moved to the disk.
+    fn change_in_memory(&mut self, id: NodeId, change: Change<&[u8]>) -> io::Result<bool> {
+        let Ok(Node { body: Body::File(data), layer, pages, usage, .. }) = self.node(id) else {
+            return Ok(false);
+        };
+        // A file that is emptied needs no copy, but another change may be making one.
+        if let (Data::Folder(_), Change::Resize(0)) = (&data, change)
+            && *pages != Pages::Split
+            && layer.copy_turn.try_lock().is_ok()
+        {
+            *data = Data::Memory(Arc::default());
+        }
+        let Data::Memory(contents) = data else { return Ok(false) };
+
+        let before = contents.len() as u64;
+        let length = change.length_after(before);
+        let growth = length.saturating_sub(before);
+        if length > MEMORY_FILE_BYTES_MAX
+            || growth > 0 && layer.memory_bytes.fetch_add(growth, Relaxed) > MEMORY_BYTES_MAX
+        {
+            let path = layer.storage_path(id);
+            std::fs::write(&path, &**contents)?;
+            *data = Data::Disk { path, bytes: before };
+            return Ok(false);
+        }
+
+        let contents = Arc::make_mut(contents);
+        contents.resize(length as usize, 0);
+        if let Change::Write { offset, bytes } = change {
+            contents[offset as usize..][..bytes.len()].copy_from_slice(bytes);
+        }
+        usage.writing = change.writing_after(usage.writing);
+        let usage = *usage;
+        self.note_change(id, usage);
+        Ok(true)
+    }
+
     fn data(&mut self, id: NodeId) -> Result<(Data, Arc<LayerState>)> {
         let Node { body: Body::File(data), layer, .. } = self.node(id)? else {
             return Err(Errno::EINVAL);
@@ -159,6 +210,7 @@ impl SharedTree {
         let range = offset..data.bytes().min(offset + u64::from(size));
         match data {
             _ if range.is_empty() => reply(Ok(&[])),
+            Data::Memory(bytes) => reply(Ok(&bytes[range.start as usize..range.end as usize])),
             Data::Disk { path, .. } => {
                 let mut bytes = vec![0; (range.end - offset) as usize];
                 match File::open(&path).and_then(|file| file.read_exact_at(&mut bytes, offset)) {
@@ -183,13 +235,18 @@ impl SharedTree {
         change: Change<&[u8]>,
         reply: impl FnOnce(Result<()>) + Send + 'static,
     ) {
-        match self.with(|tree| tree.data(id)) {
-            Err(errno) => reply(Err(errno)),
-            Ok((Data::Disk { path, .. }, layer)) => match self.change_on_disk(id, &path, change) {
-                Ok(()) => reply(Ok(())),
-                Err(fault) => self.fail(vec![layer], fault, |errno| reply(Err(errno))),
-            },
-            Ok((Data::Folder(_), layer)) => {
+        let (in_memory, data) =
+            self.with(|tree| (tree.change_in_memory(id, change), tree.data(id)));
+        let (data, layer) = match data {
+            Ok(found) => found,
+            Err(errno) => return reply(Err(errno)),
+        };
+
+        let changed = match (in_memory, data) {
+            (Ok(true), _) => Ok(()),
+            (Err(error), _) => Err(disk_fault(&layer.storage_path(id), &error)),
+            (Ok(false), Data::Disk { path, .. }) => self.change_on_disk(id, &path, change),
+            (Ok(false), Data::Folder(_) | Data::Memory(_)) => {
                 let change = match change {
                     Change::Write { offset, bytes } => {
                         Change::Write { offset, bytes: bytes.to_vec() }
@@ -197,8 +254,12 @@ impl SharedTree {
                     Change::Resize(bytes) => Change::Resize(bytes),
                 };
                 let work = self.clone().copy_and_change(id, Arc::clone(&layer), change);
-                self.spawn(vec![layer], work, reply);
+                return self.spawn(vec![layer], work, reply);
             }
+        };
+        match changed {
+            Ok(()) => reply(Ok(())),
+            Err(fault) => self.fail(vec![layer], fault, |errno| reply(Err(errno))),
         }
     }
 
@@ -221,12 +282,7 @@ impl SharedTree {
             };
 
             usage.writing = change.writing_after(usage.writing);
-            *length = match change {
-                Change::Write { offset, bytes } => {
-                    (offset + bytes.as_ref().len() as u64).max(*length)
-                }
-                Change::Resize(bytes) => bytes,
-            };
+            *length = change.length_after(*length);
             let usage = *usage;
             tree.note_change(id, usage);
         });
@@ -257,7 +313,22 @@ impl SharedTree {
             let data = Data::Disk { path: Arc::clone(&path), bytes };
             _ = self.with(|tree| tree.node(id).map(|node| node.body = Body::File(data)));
         }
-        let changed = spawn_blocking(move || self.change_on_disk(id, &path, change)).await;
+
+        // Another change may have emptied the file meanwhile.
+        let finish = move || {
+            let borrowed = match &change {
+                Change::Write { offset, bytes } => {
+                    Change::Write { offset: *offset, bytes: &bytes[..] }
+                }
+                Change::Resize(bytes) => Change::Resize(*bytes),
+            };
+            match self.with(|tree| tree.change_in_memory(id, borrowed)) {
+                Ok(true) => Ok(()),
+                Ok(false) => self.change_on_disk(id, &path, borrowed),
+                Err(error) => Err(disk_fault(&path, &error)),
+            }
+        };
+        let changed = spawn_blocking(finish).await;
         changed.map_err(|error| Fault::Failed(error.to_string()))?
     }
 

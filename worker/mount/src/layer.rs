@@ -50,6 +50,7 @@ impl FileSystem for Layers {
             config,
             records: Mutex::default(),
             copy_turn: tokio::sync::Mutex::default(),
+            memory_bytes: 0.into(),
         });
         let layer = MountedLayer { layers: self.clone(), state };
         layer.add_skeleton(ROOT, layer.name(), "/".as_ref())?;
@@ -189,6 +190,7 @@ impl Layer for MountedLayer {
     }
 
     fn revert(&self, paths: Vec<PathBuf>, kept_directories: Vec<PathBuf>) {
+        self.state.memory_bytes.store(0, Ordering::Relaxed);
         self.change(|tree, stale| {
             for path in &kept_directories {
                 if let Some(Ok(directory)) = self.find(tree, path).map(|id| tree.directory(id)) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::SystemTime;
 
 use allhands_common::wire::folder::{Attributes, FileTime, Usage, Writing};
@@ -34,6 +34,8 @@ pub(crate) struct LayerState {
     pub(crate) records: Mutex<Records>,
     /// Held while a file is copied for its first change.
     pub(crate) copy_turn: tokio::sync::Mutex<()>,
+    /// How much its files in memory have grown since it was last reverted.
+    pub(crate) memory_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -94,6 +96,8 @@ pub(crate) struct Directory {
 #[derive(Debug, Clone)]
 pub(crate) enum Data {
     Folder(FileEntry),
+    /// A small file that a task has written. Most are sent and dropped a moment later.
+    Memory(Arc<Vec<u8>>),
     /// A file on the worker's disk, which need not exist while it is empty.
     Disk {
         path: Arc<Path>,
@@ -102,8 +106,9 @@ pub(crate) enum Data {
 }
 
 impl Data {
-    pub(crate) const fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         match self {
+            Self::Memory(bytes) => bytes.len() as u64,
             Self::Folder(file) => file.size_bytes,
             Self::Disk { bytes, .. } => *bytes,
         }

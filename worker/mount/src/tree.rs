@@ -369,10 +369,8 @@ impl Tree {
         let writing = if let Some(Body::Link(_)) = body { Writing::Anew } else { Writing::None };
         self.note_name_change(place, Usage { writing, ..Usage::default() })?;
         let layer = Arc::clone(&self.node(place.0)?.layer);
-        self.insert(place, |id| {
-            let empty = || Body::File(Data::Disk { path: layer.storage_path(id), bytes: 0 });
-            Node::new(Arc::clone(&layer), body.unwrap_or_else(empty), mode as u16 & 0o7777)
-        })
+        let body = body.unwrap_or_else(|| Body::File(Data::Memory(Arc::default())));
+        self.insert(place, |_| Node::new(layer, body, mode as u16 & 0o7777))
     }
 
     fn check_free(&mut self, place: Place<'_>) -> Result<()> {

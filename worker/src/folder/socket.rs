@@ -1,9 +1,11 @@
 //! Answers an executor's [requests about its folder](allhands_common::wire::folder).
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, BufReader, Read, Write};
+use std::net::Shutdown;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,15 +17,13 @@ use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::{ChangedItem, FullReply, Item, Request, Usages};
 use allhands_store::folder::{Entry, History};
 use serde::Serialize;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixListener;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::master_copies::MasterCopy;
 use super::mount::{Alarm, Fault, Layer, LayerUsages};
 use super::{FolderAccess, ProgramLink, Way};
-use crate::blocking::run_blocking;
 
 const REQUEST_BYTES_MAX: u32 = 256 << 20;
 
@@ -35,6 +35,12 @@ struct Server {
     versions: Option<Versions>,
     program: Option<ProgramLink>,
     alarm: Alarm,
+}
+
+struct Connection {
+    stream: Arc<UnixStream>,
+    /// Gets the server back when its thread ends.
+    ended: oneshot::Receiver<Server>,
 }
 
 /// Shows an executor the versions of its folder.
@@ -69,15 +75,14 @@ pub(crate) fn serve(
         master_copies: SortedMap::new(),
         sends_attributes: false,
     });
-    let mut server = Server { versions, program, alarm: alarm.clone() };
+    let mut server = Some(Server { versions, program, alarm: alarm.clone() });
     let (report, reported) = oneshot::channel();
     runtime.spawn(async move {
         let mut connection = None;
         let answer = async {
             if let Ok((stream, _)) = listener.accept().await {
                 _ = std::fs::remove_file(socket);
-                _ = server.run(connection.insert(stream)).await;
-                connection = None;
+                connection = server.take().and_then(|server| server.start(stream).ok());
             }
             // An executor that has closed the socket may still use its files.
             std::future::pending().await
@@ -92,6 +97,12 @@ pub(crate) fn serve(
             // The socket stays open until then, so that the executor reports no failure of its own.
             alarm.killed().await;
         }
+
+        // A child of the executor may still have the other end.
+        if let Some(Connection { stream, ended }) = connection {
+            _ = stream.shutdown(Shutdown::Both);
+            server = ended.await.ok();
+        }
         // Removing files takes time.
         spawn_blocking(|| drop(server));
     });
@@ -99,14 +110,34 @@ pub(crate) fn serve(
 }
 
 impl Server {
-    async fn run(&mut self, stream: &mut UnixStream) -> io::Result<()> {
+    /// Answers on a thread of its own. A task that writes a file makes two requests that block on
+    /// the kernel, and to hand each from thread to thread would take longer than the task.
+    fn start(mut self, stream: tokio::net::UnixStream) -> io::Result<Connection> {
+        let stream = Arc::new(stream.into_std()?);
+        stream.set_nonblocking(false)?;
+
+        let (hand_back, ended) = oneshot::channel();
+        let (runtime, own) = (Handle::current(), Arc::clone(&stream));
+        std::thread::Builder::new().name("allhands-folder".into()).spawn(move || {
+            _ = self.run(&own, &runtime);
+            _ = own.shutdown(Shutdown::Both);
+            _ = hand_back.send(self);
+        })?;
+        Ok(Connection { stream, ended })
+    }
+
+    fn run(&mut self, mut stream: &UnixStream, runtime: &Handle) -> io::Result<()> {
+        let (mut requests, alarm) = (BufReader::new(stream), self.alarm.clone());
         loop {
-            let length = stream.read_u32_le().await?.min(REQUEST_BYTES_MAX);
-            let mut bytes = Vec::new();
-            (&mut *stream).take(length.into()).read_to_end(&mut bytes).await?;
+            let (mut length, mut bytes) = ([0; 4], Vec::new());
+            requests.read_exact(&mut length)?;
+            let length = u32::from_le_bytes(length).min(REQUEST_BYTES_MAX);
+            (&mut requests).take(length.into()).read_to_end(&mut bytes)?;
             let request = codec::decode_snapshot(&bytes).map_err(io::Error::other)?;
-            let reply = self.answer(request).await?;
-            stream.write_all(&[&(reply.len() as u32).to_le_bytes(), &reply[..]].concat()).await?;
+
+            let reply = runtime.block_on(alarm.killed.run_until_cancelled(self.answer(request)));
+            let reply = reply.ok_or(io::ErrorKind::ConnectionAborted)??;
+            stream.write_all(&[&(reply.len() as u32).to_le_bytes(), &reply[..]].concat())?;
         }
     }
 
@@ -142,8 +173,7 @@ fn to_bytes(path: PathBuf) -> Vec<u8> {
 impl Versions {
     async fn answer(&mut self, request: Request) -> io::Result<Vec<u8>> {
         if let (Request::TakeUsages, Some(layer)) = (&request, self.layer.clone()) {
-            let usages = run_blocking(move || layer.take_usages()).await;
-            return encode(&self.describe_usages(usages));
+            return encode(&self.describe_usages(layer.take_usages()));
         }
 
         let reply: FullReply = match self.handle(request).await {
@@ -176,17 +206,13 @@ impl Versions {
                 Ok(vec![path])
             }
             (Request::TakeChanges, Some(layer)) => {
-                Ok(run_blocking(move || layer.take_usages()).await.changes.into_keys().collect())
+                Ok(layer.take_usages().changes.into_keys().collect())
             }
             (Request::Revert { paths, kept_directories }, Some(layer)) => {
                 let [paths, kept] =
                     [paths, kept_directories].map(|all| all.into_iter().map(to_path).collect());
-                let master_copies = std::mem::take(&mut self.master_copies);
-                run_blocking(move || {
-                    drop(master_copies);
-                    layer.revert(paths, kept);
-                })
-                .await;
+                self.master_copies.clear();
+                layer.revert(paths, kept);
                 Ok(Vec::new())
             }
             _ => Err(io::Error::other("the workspace is not mounted")),
@@ -202,7 +228,7 @@ impl Versions {
         folder.contents.fetch_history(version).await.map_err(io::Error::other)?;
         let updates = match self.layer.clone() {
             Some(layer) => {
-                let changed = run_blocking(move || layer.show(version, &kept)).await;
+                let changed = layer.show(version, &kept);
                 if self.sends_attributes { changed } else { Vec::new() }
             }
             None => self.fetch_master_copies(version).await?,

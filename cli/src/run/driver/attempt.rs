@@ -121,7 +121,7 @@ impl Attempt<'_> {
         // file. A shell is not observed in any other way.
         let driver = &surroundings().driver;
         let has_earlier_outputs = driver.has_earlier_outputs && root.is_some();
-        let is_watched = has_earlier_outputs || may_be_shell && workspace::is_observed();
+        let is_watched = (has_earlier_outputs || may_be_shell) && workspace::is_observed();
         let with_tests = has_earlier_outputs && may_be_shell;
         let notes_file = CString::new(notes_file.as_os_str().as_bytes())?;
         let watch = is_watched.then(|| Watch { notes_file: notes_file.clone(), with_tests });

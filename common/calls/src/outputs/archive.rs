@@ -41,7 +41,7 @@ enum Source {
 
 impl ArchivePlan {
     /// Plans an archive of `changes`, whose paths are resolved below `root`. The appends must come
-    /// last, each with its piece.
+    /// last, each with its piece. Any other file is read unless it has one.
     ///
     /// # Errors
     /// The list cannot be encoded.

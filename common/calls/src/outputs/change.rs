@@ -93,13 +93,18 @@ impl Change {
         if stat.is_dir() {
             return Ok(Self::Directory);
         }
-        let Digest { bytes, hash: digest } = Digest::read(place, stat)?;
-        Ok(Self::File {
+        let Digest { bytes, hash } = Digest::read(place, stat)?;
+        Ok(Self::of_file(stat, bytes, hash))
+    }
+
+    /// Describes a file or link whose contents have been hashed.
+    pub fn of_file(stat: &Metadata, bytes: u64, digest: [u8; 16]) -> Self {
+        Self::File {
             contents: OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 },
             kind: if stat.is_symlink() { FileKind::Link } else { FileKind::Plain },
             is_private: stat.mode() & u32::from(NON_OWNER_BITS) == 0,
             seen_at: None,
-        })
+        }
     }
 
     pub const fn contents(self) -> Option<OutputFileInfo> {

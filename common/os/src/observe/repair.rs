@@ -5,9 +5,9 @@ use std::ffi::c_int;
 use std::io;
 use std::sync::OnceLock;
 
-use super::{
-    Arguments, Call, Shape, c_string, observer_of, report_call, resolve_path_at, unobserved,
-};
+use super::report::{c_string, report_call, resolve_path_at};
+use super::shape::{Arguments, Shape};
+use super::{Call, observer_of, unobserved};
 
 /// Why a call has failed. Relative paths begin at the working directory.
 #[derive(Debug, Clone, Copy)]

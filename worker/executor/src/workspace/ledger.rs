@@ -2,8 +2,8 @@
 //! pass on the files of other tasks without claiming them.
 
 use std::collections::BTreeMap;
-use std::fs::Metadata;
-use std::io::{self, ErrorKind};
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -28,6 +28,11 @@ use super::writing::Manner;
 
 /// A file that is younger than this can change again without getting a new time.
 const CLOCK_TICK_MAX: Duration = Duration::from_millis(50);
+
+/// In a mount, to open a small file again takes longer than all else that is done with it. So its
+/// contents are kept, unless a task has too many.
+const KEPT_FILE_BYTES_MAX: u64 = 64 << 10;
+const KEPT_FILES_MAX: usize = 64;
 
 /// The paths that differ from the program's folder.
 pub(super) type ChangedPaths = SortedMap<PathBuf, Circumstances>;
@@ -66,9 +71,11 @@ pub(super) struct Left {
 pub(super) type FindPrior<'a> = &'a dyn Fn(&Path) -> Prior;
 
 /// A change that the task itself has made.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct OwnChange {
     pub(super) change: Change,
+    /// The contents, if they were kept when they were hashed.
+    contents: Option<Piece>,
     attributes: OutputAttributes,
     pub(super) seen_at: Option<SystemTime>,
     /// The task of this process whose version it replaces.
@@ -77,7 +84,7 @@ pub(super) struct OwnChange {
 
 impl OwnChange {
     const fn new(change: Change, attributes: OutputAttributes) -> Self {
-        Self { change, attributes, seen_at: None, follows: None }
+        Self { change, contents: None, attributes, seen_at: None, follows: None }
     }
 }
 
@@ -102,6 +109,7 @@ pub(super) struct Record {
     stored_at: Option<(BlobRef, u32)>,
     /// While the file has this change mark, it need not be hashed again.
     change_mark: Option<ChangeMark>,
+    /// The rows of an append, or the contents of a small file.
     piece: Option<Piece>,
 }
 
@@ -122,6 +130,13 @@ fn change_mark_of(stat: &Metadata) -> Option<ChangeMark> {
     let changed = Duration::new(stat.ctime().try_into().ok()?, stat.ctime_nsec() as u32);
     let is_settled = SystemTime::UNIX_EPOCH + changed + CLOCK_TICK_MAX < file_clock();
     is_settled.then(|| (stat.ino(), stat.len(), stat.ctime(), stat.ctime_nsec()))
+}
+
+/// To ask for its length first would take a request to the mount.
+fn read_small(place: &Path) -> io::Result<Piece> {
+    let mut bytes = Vec::with_capacity(KEPT_FILE_BYTES_MAX as usize + 1);
+    File::open(place)?.take(u64::MAX).read_to_end(&mut bytes)?;
+    Ok(Piece::Small(bytes.into()))
 }
 
 impl Ledger {
@@ -170,7 +185,7 @@ impl Ledger {
             revision: self.revision,
             stored_at: None,
             change_mark: None,
-            piece: None,
+            piece: own.contents,
         };
         if own.change.append_id().is_some() {
             return &mut self.appends.push_mut((path, record)).1;
@@ -209,9 +224,10 @@ impl Ledger {
             paths.entry(path.clone()).or_default();
         }
 
+        let has_few = paths.len() + self.records.len() <= KEPT_FILES_MAX;
         let examine = |(path, circumstances): (PathBuf, _)| {
-            let mut own =
-                self.examine(&under_root(root, &path), &path, circumstances).transpose()?;
+            let place = under_root(root, &path);
+            let mut own = self.examine(&place, &path, circumstances, has_few).transpose()?;
             if let (Ok(own), Prior { remains: Some(left), is_claimed, .. }) =
                 (&mut own, prior(&path))
             {
@@ -237,6 +253,7 @@ impl Ledger {
         place: &Path,
         path: &Path,
         Circumstances { plain_mode, manner, seen_at, is_behind_link, .. }: Circumstances,
+        keeps_contents: bool,
     ) -> io::Result<Option<OwnChange>> {
         let stat = match place.symlink_metadata() {
             _ if is_behind_link => None,
@@ -250,10 +267,17 @@ impl Ledger {
         {
             return Ok(None);
         }
-        let (mut change, mut now) = match &stat {
-            Some(stat) => (Change::read(place, stat)?, attributes::of(stat)),
-            None => (Change::Removal(file_clock()), Attributes { mode: 0, modified: None }),
+
+        let is_kept =
+            |it: &&Metadata| keeps_contents && it.is_file() && it.len() <= KEPT_FILE_BYTES_MAX;
+        let contents = stat.as_ref().filter(is_kept).map(|_| read_small(place)).transpose()?;
+        let mut change = match (&stat, &contents) {
+            (Some(stat), Some(piece)) => Change::of_file(stat, piece.bytes(), piece.digest()?),
+            (Some(stat), None) => Change::read(place, stat)?,
+            (None, _) => Change::Removal(file_clock()),
         };
+        let mut now = stat.as_ref().map_or(Attributes { mode: 0, modified: None }, attributes::of);
+
         let has_set_time = stat.as_ref().is_some_and(has_set_time);
         // The program's directory gets its time when the files arrive, also those of other tasks.
         now.modified.take_if(|_| change == Change::Directory && !has_set_time);
@@ -279,7 +303,7 @@ impl Ledger {
                 changed_bits,
                 is_update: manner == Manner::Update,
             };
-            return Ok(Some(OwnChange { seen_at, ..OwnChange::new(change, attributes) }));
+            return Ok(Some(OwnChange { seen_at, contents, ..OwnChange::new(change, attributes) }));
         };
         if record.in_workspace.modified != now.modified {
             record.attributes.attributes.modified = now.modified;

@@ -347,9 +347,12 @@ impl OutputTracker {
 
         // A task that has found or left incomplete files must run again, whatever it has returned.
         let revision = inheritance.ledger.revision();
-        let files = match self.is_incomplete || end.has_value && end.disk.was_full() {
-            true => Err(full_disk::cause("")),
-            false => self
+        let files = match (end.disk.was_full(), end.has_value) {
+            _ if self.is_incomplete => Err(full_disk::cause("")),
+            (true, true) => Err(full_disk::cause("")),
+            // Its own error is a part of that cause.
+            (true, false) => Ok(None),
+            (false, _) => self
                 .cut_appends(root, inheritance, &mut changed)
                 .and_then(|()| {
                     inheritance.finish(

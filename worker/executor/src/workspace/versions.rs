@@ -5,6 +5,7 @@ use std::path::Path;
 
 use allhands_calls::questions::{Question, StreamVersion};
 use allhands_common::failure::Cause;
+use allhands_common::id::TaskId;
 use allhands_common::options::BatchOptions;
 use allhands_os::observe::unobserved;
 
@@ -18,12 +19,18 @@ impl Workspace {
         self.layout.folder.is_some()
     }
 
-    /// Shows the program's folder as it was when the call with these `options` was made.
-    pub(crate) fn show_folder(&self, options: &BatchOptions) -> Result<VersionGuard, Cause> {
+    /// Shows the program's folder as it was when the calls of a load were made. They have these
+    /// `options`, and `last` is the last of them.
+    pub(crate) fn show_folder(
+        &self,
+        options: &BatchOptions,
+        last: TaskId,
+    ) -> Result<VersionGuard, Cause> {
         let Some((_, version)) = folder::version_of(&options.surroundings) else {
             return Ok(VersionGuard::default());
         };
-        let version = options.stream.and_then(|it| self.version_of_stream(it)).unwrap_or(version);
+        let version =
+            options.stream.and_then(|it| self.version_of_stream(it, last)).unwrap_or(version);
 
         let shown = unobserved(|| {
             let outputs = &mut self.running.lock().outputs;
@@ -41,20 +48,15 @@ impl Workspace {
         })
     }
 
-    /// The version that has what an iterator has written so far.
-    fn version_of_stream(&self, stream: u64) -> Option<u32> {
+    /// A version that has what an iterator has written for `task`.
+    fn version_of_stream(&self, stream: u64, task: TaskId) -> Option<u32> {
         let mut last = self.last_stream.lock();
-        if let Some((_, version)) = last.filter(|(ended, _)| *ended == stream) {
-            return version;
-        }
+        let serves = |told: StreamVersion| told.is_final || task.index < told.task_count;
+        let known = last.filter(|(batch, told)| *batch == task.batch && told.is_none_or(serves));
 
-        let answer =
-            self.layout.ask::<Option<StreamVersion>>(&Question::VersionOfStream(stream)).flatten();
-        let version = answer.map(|answer| answer.version);
-        if answer.is_none_or(|answer| answer.is_final) {
-            *last = Some((stream, version));
-        }
-        version
+        let ask = || self.layout.ask(&Question::VersionOfStream(stream)).flatten();
+        let (_, told) = last.insert(known.unwrap_or_else(|| (task.batch, ask())));
+        told.map(|told| told.version)
     }
 
     /// Follows a change of the shown version in the parts that do not track the outputs.

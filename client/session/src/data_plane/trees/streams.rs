@@ -1,9 +1,9 @@
 //! Lets the calls that come from an iterator see the files which that has written for them.
 //!
 //! Their batch has the version of the folder from before the first call. So an executor asks for a
-//! later one before each load, until the iterator has ended.
+//! later one before a load whose calls were made after its last question.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -24,6 +24,7 @@ pub struct Stream {
     folder: Arc<Folder>,
     first_version: u32,
     scanned_at: Instant,
+    task_count: AtomicU32,
     /// What executors are told, and the newest version that has been compared with that.
     state: Mutex<(StreamVersion, u32)>,
 }
@@ -34,13 +35,25 @@ impl Stream {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let ((folder, version), scanned_at) = folder_of(options).zip(scan_time(options))?;
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let state = (StreamVersion { version, is_final: false }, version).into();
-        let stream = Arc::new(Self { number, folder, first_version: version, scanned_at, state });
+        let stream = Arc::new(Self {
+            number,
+            folder,
+            first_version: version,
+            scanned_at,
+            task_count: 0.into(),
+            state: (StreamVersion { version, is_final: false, task_count: 0 }, version).into(),
+        });
 
         let mut all = STREAMS.lock();
         all.retain(|(_, other)| other.strong_count() > 0);
         all.push((number, Arc::downgrade(&stream)));
         Some(stream)
+    }
+
+    /// Notes how many tasks its batch has. That must be zero once there are several batches.
+    #[inline]
+    pub fn set_task_count(&self, count: u32) {
+        self.task_count.store(count, Ordering::Release);
     }
 
     /// Looks for changes a last time, now that no further call will be read.
@@ -54,6 +67,8 @@ impl Stream {
             return *told;
         }
 
+        // What was written for these calls is among the changes that are taken next.
+        told.task_count = self.task_count.load(Ordering::Acquire);
         let mut tracker = self.folder.tracker();
         let newest = tracker.update(Check::Events).unwrap_or(*compared);
         let history = tracker.history();
@@ -86,7 +101,7 @@ pub(crate) fn version_of(number: u64) -> Option<StreamVersion> {
 pub(crate) fn is_needless(number: u64) -> bool {
     let is_unchanged = |stream: Arc<Stream>| {
         let told = stream.state.try_lock().map(|state| state.0);
-        told == Some(StreamVersion { version: stream.first_version, is_final: true })
+        told.is_some_and(|told| told.is_final && told.version == stream.first_version)
     };
     find(number).is_none_or(is_unchanged)
 }

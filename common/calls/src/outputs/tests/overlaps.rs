@@ -30,10 +30,15 @@ enum Way {
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    Arrive { file: usize, way: Way },
+    Arrive {
+        file: usize,
+        way: Way,
+    },
     /// An earlier append arrives again, from another run of its task.
     Repeat(prop::sample::Index),
-    UserAppends { file: usize },
+    UserAppends {
+        file: usize,
+    },
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -58,7 +63,13 @@ const fn task(index: u32) -> TaskId {
 }
 
 /// Delivers one file of the task `index`, and returns whether the task succeeds.
-fn deliver(receiver: &mut OutputReceiver, index: u32, path: &Path, kind: FileKind, text: &str) -> bool {
+fn deliver(
+    receiver: &mut OutputReceiver,
+    index: u32,
+    path: &Path,
+    kind: FileKind,
+    text: &str,
+) -> bool {
     let digest = truncate_hash(blake3::hash(text.as_bytes()));
     let contents = OutputFileInfo { bytes: text.len() as u64, digest, is_executable: false };
     let change = Change::File { contents, kind, is_private: false, seen_at: None };

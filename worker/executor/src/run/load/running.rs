@@ -7,6 +7,7 @@ use std::time::Instant;
 use allhands_calls::context;
 use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::failure::Cause;
+use allhands_common::id::TaskId;
 use allhands_common::reads::Reads;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{ARITY_MAX, DONE, Segment, is_value};
@@ -300,7 +301,9 @@ impl Load {
         }
 
         if let Some(workspace) = workspace::current().filter(|it| it.has_versions()) {
-            match current.run_without_timeout(executor, || workspace.show_folder(self.options())) {
+            let last = TaskId { batch: self.batch.id, index: self.range.end - 1 };
+            let show = || workspace.show_folder(self.options(), last);
+            match current.run_without_timeout(executor, show) {
                 Ok(guard) => _ = self.folder_version.set(guard),
                 Err(cause) => return Some(Box::new(cause)),
             }
