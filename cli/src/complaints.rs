@@ -4,6 +4,26 @@
 /// What the C library says of a missing file.
 const MISSING: &[u8] = b"No such file or directory";
 
+/// A longer line is no complaint, but a progress bar or the like.
+const LINE_BYTES_MAX: usize = 8 << 10;
+
+/// Reads a standard error as it comes. Tools write one message in several pieces.
+#[derive(Debug, Default)]
+pub(crate) struct Complaints {
+    unfinished_line: Vec<u8>,
+}
+
+impl Complaints {
+    pub(crate) fn push(&mut self, bytes: &[u8], report: impl FnMut(&[u8])) {
+        let text = &mut self.unfinished_line;
+        text.extend(bytes);
+        let end = memchr::memrchr(b'\n', text).map_or(0, |at| at + 1);
+        missed_paths(&text[..end]).for_each(report);
+
+        text.drain(..end.max(text.len().saturating_sub(LINE_BYTES_MAX)));
+    }
+}
+
 pub(crate) fn missed_paths(stderr: &[u8]) -> impl Iterator<Item = &[u8]> {
     stderr.split(|&byte| byte == b'\n').flat_map(paths_in_line)
 }
@@ -25,6 +45,15 @@ fn paths_in_line(line: &[u8]) -> Vec<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn complaint_may_come_in_pieces() {
+        let (mut complaints, mut paths) = (Complaints::default(), Vec::new());
+        for piece in ["done\ncat: ", "a", ": No such file or directory", "\n", "more\n"] {
+            complaints.push(piece.as_bytes(), |path| paths.push(path.to_owned()));
+        }
+        assert_eq!(paths, [b"a"]);
+    }
 
     #[test]
     fn complaints_name_the_missed_file() {

@@ -67,7 +67,7 @@ pub(super) fn named_in(
     code: &[PathBuf],
     paths: &NamedPaths,
 ) -> anyhow::Result<Vec<PathBuf>> {
-    if let Some(pipe) = arguments.iter().find(|argument| is_descriptor(argument)) {
+    if let Some(pipe) = arguments.iter().find(|argument| is_descriptor(argument.as_ref())) {
         bail!(
             "the argument {} is a pipe of this shell, which a worker cannot read: write its \
              contents to a file, and name that in `--files`",
@@ -95,11 +95,10 @@ pub(super) fn named_in(
 }
 
 /// A shell makes such a name of `<(command)`.
-fn is_descriptor(argument: &OsStr) -> bool {
-    let names = ["/dev/fd/", "/proc/self/fd/"];
-    let number =
-        argument.to_str().and_then(|text| names.iter().find_map(|it| text.strip_prefix(it)));
-    number.and_then(|number| number.parse::<u32>().ok()).is_some_and(|number| number > 2)
+fn is_descriptor(argument: &Path) -> bool {
+    let number = argument.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok());
+    let is_in_list = argument.parent().is_some_and(|it| it.ends_with("fd") && is_system_path(it));
+    is_in_list && number.is_some_and(|number| number > 2)
 }
 
 /// For a pattern, one match is enough to name it.

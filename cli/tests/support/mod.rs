@@ -122,7 +122,8 @@ fn hide(command: Command, directories: &[PathBuf]) -> Command {
         shift 2
         while [ "$1" != -- ]; do [ ! -d "$1" ] || mount -t tmpfs none "$1" || exit; shift; done
         shift; cd /; exec "$@""#;
-    let build = Path::new(command.get_program()).parent().unwrap();
+    let executable = PathBuf::from(allhands(["dev"]).get_program());
+    let build = executable.parent().unwrap();
     let mut hiding = Command::new("unshare");
     let user = geteuid();
     let group = getegid();

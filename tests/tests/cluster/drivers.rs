@@ -519,7 +519,10 @@ pub(crate) fn several_jobs_use_all_workers_and_arrive_in_one_project() {
     let user = User::new(&dev);
     fs::write(user.project.directory.join("sum.csv"), "head\n").unwrap();
     let start = |number: u32| {
-        let script = format!("{WAIT} echo {number} | tee own{number} >>sum.csv; ln -s in.txt link");
+        let script = format!(
+            "{WAIT} echo {number} | tee own{number} | cat sum.csv - >new; mv new sum.csv
+            ln -s in.txt link"
+        );
         (user.detach_script(&script), user.take_pid("worker"))
     };
     let (jobs, workers): (Vec<_>, Vec<_>) = (0..4).map(start).unzip();

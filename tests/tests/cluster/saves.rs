@@ -290,7 +290,7 @@ pub(crate) fn evening_of_five_jobs_arrives_in_one_project() {
     let start = |n: usize| {
         let script = format!(
             r#"mkdir -p run{n}; echo start >>run{n}/starts; trap 'echo >run{n}/stopped; exit' TERM
-            {WAIT} echo {n} | tee result{n} >>summary.csv"#
+            {WAIT} echo {n} | tee result{n} | cat summary.csv - >new; mv new summary.csv"#
         );
         let own = format!("--checkpoints=run{n}");
         (detach(&user, &[&CHECKPOINTS[1..], &[&own]].concat(), &script), user.take_pid("worker"))

@@ -89,9 +89,12 @@ pub(crate) fn workers_get_the_current_content_of_declared_files_on_each_run() {
         assert!(format!("{error:?}").contains("/table: No such file"), "{error:?}");
         for text in ["first", "again"] {
             std::fs::write(&table, text).unwrap();
-            let found = parallel.run([table.clone(), other.clone()].map(delayed(read))).unwrap();
-            assert_eq!(found, [Some(text.to_owned()), None]);
+            let found = parallel.run([delayed(read)(table.clone())]).unwrap();
+            assert_eq!(found, [Some(text.to_owned())]);
         }
+
+        let error = parallel.run([delayed(read)(other)]).unwrap_err();
+        assert!(error.to_string().contains("other, which only this machine has"), "{error}");
     });
 }
 

@@ -17,7 +17,7 @@ use rustix::io::ioctl_fionread;
 
 use super::guard::Guard;
 use super::uplink::Uplink;
-use crate::complaints::missed_paths;
+use crate::complaints::Complaints;
 
 /// The most bytes of one read. A printout is sent before two more might not fit.
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -37,6 +37,7 @@ const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 pub(super) struct Reporter<'a> {
     pub(super) uplink: Uplink<'a>,
     printout: Printout,
+    complaints: Complaints,
     sequence: u64,
     delay: Duration,
     sent_at: Instant,
@@ -45,7 +46,8 @@ pub(super) struct Reporter<'a> {
 impl<'a> Reporter<'a> {
     pub(super) fn new(uplink: Uplink<'a>) -> Self {
         let (printout, sent_at) = (Printout::default(), Instant::now());
-        Self { uplink, printout, sequence: 0, delay: FIRST_DELAY, sent_at }
+        let complaints = Complaints::default();
+        Self { uplink, printout, complaints, sequence: 0, delay: FIRST_DELAY, sent_at }
     }
 
     pub(super) fn notice(&mut self, text: &str) {
@@ -103,7 +105,7 @@ impl<'a> Reporter<'a> {
             pipe.read_exact(&mut bytes).context("cannot read the program's output")?;
             left -= bytes.len();
             if stream == Stream::Err {
-                missed_paths(&bytes).for_each(|path| note_complaint(notes_file, path));
+                self.complaints.push(&bytes, |path| note_complaint(notes_file, path));
             }
 
             self.printout.push(stream, &bytes);
