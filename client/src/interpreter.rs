@@ -61,7 +61,7 @@ pub use allhands_session::plan::{Plan, exit_with};
 pub use allhands_session::program::Script;
 pub use allhands_session::warnings;
 pub use allhands_store::in_place::Copies;
-pub use allhands_store::tree::{Kind as RootKind, Selection};
+pub use allhands_store::tree::{Kind as RootKind, Selection, withhold_modules};
 
 use crate::cluster::{self, Cluster};
 use crate::entry_point::ThisProgram;

@@ -491,6 +491,9 @@ def default_folder_version() -> object:
 def name_default_folder(import_path: list[str]) -> Surroundings:
     """Like `name_files`, for the default folder. Tasks may not add modules to `import_path`."""
 
+def withhold_modules(paths: list[str]) -> None:
+    """Leave these modules out of the folder, like files with credentials."""
+
 def is_of_machine(name: bytes) -> bool:
     """Whether an environment variable is machine-specific, like `HOME`, and so is not sent."""
 

@@ -96,7 +96,7 @@ mod _native {
     #[pymodule_export]
     use crate::trees::{
         RunFiles, allow_stored_outputs, default_folder_version, name_default_folder,
-        name_environment, name_files, name_inputs,
+        name_environment, name_files, name_inputs, withhold_modules,
     };
     #[pymodule_export]
     use crate::wait::poll_with;

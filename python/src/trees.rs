@@ -61,6 +61,11 @@ pub(crate) fn default_folder_version(py: Python<'_>) -> PyResult<Option<([u8; 12
     Ok(current.map(|folder| (folder.epoch.folder, folder.version)))
 }
 
+#[pyfunction]
+pub(crate) fn withhold_modules(paths: Vec<PathBuf>) {
+    interpreter::withhold_modules(paths.iter().flat_map(|path| path.canonicalize()).collect());
+}
+
 /// Like `name_files`, for the default folder. Tasks may not add modules to the `import_path`.
 #[pyfunction]
 pub(crate) fn name_default_folder(

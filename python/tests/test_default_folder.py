@@ -180,3 +180,13 @@ def test_second_run_may_write_the_same_script_again(laptop):
             allhands.task(pathlib.Path("job.sh").write_text)("echo")
         """)
     assert (laptop.project / "job.sh").read_text() == "echo"
+
+
+def test_module_with_credentials_stays_left_out_unless_the_program_mentions_it(laptop):
+    laptop.write("credentials.py", "KEY = 1")
+    text = """
+        import allhands
+        print(allhands.task(lambda name: open(name).read())("cred" + "entials.py"))
+    """
+    assert "sent only if it is named itself" in laptop.fail(text)
+    assert laptop.run(text + "# credentials") == "KEY = 1\n"

@@ -369,7 +369,9 @@ def test_workers_check_the_files_that_they_are_sent_or_lack(request, starts, pro
     def start(**env):
         return starts._program(script, **cluster | env).stdout
 
+    (project / "rate.txt").rename(project / "later.txt")
     assert start().startswith("False ")
+    (project / "later.txt").rename(project / "rate.txt")
     first = start(ALLHANDS_FILES=".")
     assert first.startswith("5 ")
 

@@ -28,6 +28,8 @@ use allhands_common::id::PackId;
 use allhands_common::wire::folder::Attributes;
 use serde::{Deserialize, Serialize};
 
+pub use secrets::withhold_modules;
+
 use allhands_os::elf::Version;
 
 /// Which files a tree has.

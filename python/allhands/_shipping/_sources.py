@@ -261,6 +261,10 @@ class Sources:
             self._add_mentioned_secrets()
         return before != self.files
 
+    def unsent_secrets(self) -> list[str]:
+        """Return the paths of the modules that may hold credentials, and that tasks do not need."""
+        return [path for name, (path, _) in self._secrets.items() if name not in self.files]
+
     def _reloaded(self) -> list[str]:
         names = [name for name, spec in self._user_modules.items() if spec_of(name) is not spec]
         patched = _autoreloaded(self._mtimes)

@@ -3,7 +3,9 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use allhands_os::sync::Mutex;
 
 /// Names of files and directories that hold credentials or version control history.
 const SECRET_NAMES: [&str; 17] = [
@@ -29,6 +31,14 @@ const SECRET_NAMES: [&str; 17] = [
 /// The largest file that is searched for a private key. A larger file is assumed not to be one.
 const KEY_FILE_BYTES_MAX: u64 = 16 << 10;
 
+static WITHHELD_MODULES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// Leaves out these modules of a Python program, whose names suggest a secret. They are not sent as
+/// code, and must not travel with the default folder instead.
+pub fn withhold_modules(resolved_paths: Vec<PathBuf>) {
+    *WITHHELD_MODULES.lock() = resolved_paths;
+}
+
 /// Whether a file or directory with this name is excluded, wherever it is.
 pub(super) fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.contains(&name) || name.starts_with(".env.") || name.starts_with(".env-")
@@ -48,6 +58,7 @@ pub(super) fn is_secret_file(path: &Path, bytes: u64) -> bool {
     match suffix {
         "" if matches!(stem, "token" | "stored_tokens") && is_in_hugging_face_home(path) => true,
         "env" | "p12" | "pfx" => true,
+        "py" if WITHHELD_MODULES.lock().iter().any(|module| module == path) => true,
         "" | "csv" | "ini" | "json" | "toml" | "txt" | "yaml" | "yml" if is_named_so => true,
         _ => may_be_key && bytes <= KEY_FILE_BYTES_MAX && has_private_key(path),
     }
