@@ -22,6 +22,7 @@ mod driver;
 mod files;
 mod follow;
 mod input;
+mod links;
 mod preview;
 mod saved;
 mod submit;

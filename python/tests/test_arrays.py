@@ -165,7 +165,7 @@ def test_tasks_can_write_to_a_memmap_locally_but_not_on_a_cluster(tmp_path, clus
             Parallel()(calls)
         shown = "".join(traceback.format_exception(raised.value))
         assert "Return the new values, or have each task write a file" in shown
-        assert "share=" in shown
+        assert "the working directory" in shown
 
 
 @pytest.mark.gate

@@ -116,7 +116,9 @@ def test_rows_in_the_buffer_of_a_file_that_stays_open_come_back(laptop):
     laptop.write("rows.py", "import functools\nfile = functools.cache(lambda: open('rows', 'a'))")
     laptop.run("""
         import allhands, rows
-        allhands.Parallel(2)(allhands.delayed(lambda n: print(n, file=rows.file()))(n) for n in range(50))
+        def log(n):
+            print(n, file=rows.file())
+        allhands.Parallel(2)(map(allhands.delayed(log), range(50)))
     """)
     assert sorted(map(int, (laptop.project / "rows").read_text().split())) == list(range(50))
 

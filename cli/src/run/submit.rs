@@ -29,7 +29,7 @@ use anyhow::{Context, bail, ensure};
 
 use super::command::Program;
 use super::driver::{self, Executable, Launch, SaveSettings};
-use super::{connect_as_program, files, input, unsent};
+use super::{connect_as_program, files, input, links, unsent};
 use crate::args::RunArgs;
 use crate::operator::AdminClient;
 use crate::output;
@@ -198,6 +198,7 @@ impl JobFiles {
         // before its own folder is added, in which it may only make new ones.
         let writable = resolved(&paths.writable())?;
         let collection = files::describe(&writable);
+        links::warn_of_read_only(&resolved(&paths.shared)?, &writable);
 
         add_code(&mut paths, code.clone())?;
         if !has_chosen {

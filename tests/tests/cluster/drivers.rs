@@ -701,3 +701,17 @@ pub(crate) fn rows_of_several_jobs_are_joined_in_a_shared_file() {
         assert_eq!(user.read("copy/in.txt"), "inputa\n");
     });
 }
+
+pub(crate) fn link_out_of_the_folder_is_named_at_the_start() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1"]) else { return };
+    let (user, disk) = (User::new(&dev), Project::new(&dev).directory);
+    std::os::unix::fs::symlink(&disk, user.project.directory.join("results")).unwrap();
+
+    let (code, _, errors) = run(&mut user.script(&["--share=."], "echo x >results/new"));
+    let cure = format!("--share {}", disk.display());
+    assert!(code != Some(0) && errors.contains(&format!("add `{cure}`")), "{errors}");
+
+    let flags = Vec::from_iter(["--share=."].into_iter().chain(cure.split(' ')));
+    output(&mut user.script(&flags, "echo x >results/new"));
+    assert_eq!(user.read("results/new"), "x\n");
+}
