@@ -106,6 +106,13 @@ pub fn watch_thread(with_tests: bool, report: impl Fn(Writing, &Path) + Send + '
     }
 }
 
+/// Whether this kernel lets processes be watched.
+pub fn is_possible() -> bool {
+    // The filter ends with its thread.
+    let probe = thread::Builder::new().spawn(|| install_filter(false).is_some());
+    probe.is_ok_and(|probe| probe.join().unwrap_or(false))
+}
+
 /// Starts `command`, and watches only that. See [`watch_thread`].
 ///
 /// # Errors

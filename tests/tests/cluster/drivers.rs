@@ -715,3 +715,15 @@ pub(crate) fn link_out_of_the_folder_is_named_at_the_start() {
     output(&mut user.script(&flags, "echo x >results/new"));
     assert_eq!(user.read("results/new"), "x\n");
 }
+
+pub(crate) fn unseen_append_replaces_no_rows() {
+    // A process can have only one watcher, so the workers are like those of an old Linux.
+    allhands_os::write_watch::watch_thread(false, |_, _| {});
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1"]) else { return };
+    let user = User::new(&dev);
+
+    assert_refused(&mut user.script(&["--outputs=in.txt"], "echo row >>in.txt"), "`--share`");
+    assert_eq!(user.read("in.txt"), "input");
+    output(&mut user.script(&["--share=in.txt"], "echo row >>in.txt"));
+    assert_eq!(user.read("in.txt"), "inputrow\n");
+}

@@ -147,6 +147,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         drivers::program_fails_if_it_reads_input_that_a_restart_has_lost,
         drivers::script_fails_if_it_misses_a_file_or_leaves_one_on_its_worker,
         drivers::link_out_of_the_folder_is_named_at_the_start,
+        drivers::unseen_append_replaces_no_rows,
         drivers::rows_of_several_jobs_are_joined_in_a_shared_file,
         tools::each_tool_has_its_own_libraries_and_other_commands_have_none,
         tools::script_goes_with_its_interpreter,

@@ -17,6 +17,7 @@ use allhands_common::options::process::surroundings;
 use allhands_common::wire::driver::DriverReport;
 use allhands_common::wire::saves::{DriverOrders, ProgramEnd, SaveReport};
 use allhands_os::observe::unobserved;
+use allhands_os::write_watch;
 use allhands_variables::ALLHANDS_WITHOUT_ENV;
 use anyhow::{Context, anyhow};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -40,6 +41,10 @@ const CANNOT_START: u8 = 127;
 
 /// The status of a program that was stopped for what it lacks.
 const STOPPED: u8 = 1;
+
+const UNSEEN_APPENDS: &str = "its worker cannot tell whether it has appended to its outputs or \
+    replaced them, which takes Linux 5.7 and seccomp. Name them in `--share` instead, or move your \
+    earlier files away";
 
 const ORDERS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -177,7 +182,9 @@ impl Attempt<'_> {
         })?;
 
         let variable = saver.read_variable()?.map(describe_variable);
-        if let Some(why) = variable.or_else(|| Some(starved?.describe().into())) {
+        let is_blind = has_earlier_outputs && is_watched && !saver.is_observed();
+        let unseen = (is_blind && !write_watch::is_possible()).then(|| UNSEEN_APPENDS.into());
+        if let Some(why) = variable.or_else(|| Some(starved?.describe().into())).or(unseen) {
             // Our own signal is no news.
             finished.end = ProgramEnd { status: STOPPED, signal: None, failure: Some(why) };
             finished.notices.clear();

@@ -152,6 +152,10 @@ impl<'a> Saver<'a> {
         Ok(end)
     }
 
+    pub(super) const fn is_observed(&self) -> bool {
+        self.notes.is_observed()
+    }
+
     /// The withheld variable that the program has read, if any.
     pub(super) fn read_variable(&mut self) -> io::Result<Option<&str>> {
         self.notes.catch_up().map(|()| self.notes.variable())

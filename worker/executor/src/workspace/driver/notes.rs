@@ -72,6 +72,11 @@ impl Notes {
         Ok(())
     }
 
+    /// Whether some process of the program has reported on itself.
+    pub const fn is_observed(&self) -> bool {
+        self.is_observed
+    }
+
     /// The withheld variable for which the program was stopped.
     pub fn variable(&self) -> Option<&str> {
         self.variable.as_deref()
