@@ -91,20 +91,6 @@ def test_nested_task_that_is_stopped_fails_the_task_that_waits_for_it(laptop):
     assert "ALLHANDS_ENV=DRY_RUN" in laptop.fail(text, DRY_RUN="1")
 
 
-def test_call_sees_what_the_iterator_has_written_before_it(laptop):
-    text = """
-        import allhands
-        from pathlib import Path
-        def calls():
-            for name in "abc":
-                Path(name).write_text("WORD")
-                yield allhands.delayed(Path(name).read_text)()
-        print(*set(allhands.Parallel(2)(calls())))
-    """
-    for word in "new", "again":
-        assert laptop.run(text.replace("WORD", word)) == f"{word}\n"
-
-
 @pytest.fixture(params=["dev", "relocating"])
 def sharing_laptop(project, request, monkeypatch):
     monkeypatch.setenv("ALLHANDS_SHARE", ".")
@@ -191,4 +177,18 @@ def test_module_with_credentials_stays_left_out_unless_the_program_mentions_it(l
         print(allhands.task(lambda name: open(name).read())("cred" + "entials.py"))
     """
     assert "sent only if it is named itself" in laptop.fail(text)
-    assert laptop.run(text + "# credentials") == "KEY = 1\n"
+    assert (
+        laptop.run(text.replace("import allhands", "import allhands  # credentials")) == "KEY = 1\n"
+    )
+
+
+def test_module_with_credentials_stays_left_out_of_a_directory_that_joins_the_path_later(laptop):
+    laptop.write("private/credentials.py", "KEY = 1")
+    error = laptop.fail("""
+        import sys, allhands
+        read = allhands.task(lambda name: open(name).read())
+        allhands.task(abs)(-1)
+        sys.path.append("private")
+        read("private/cred" + "entials.py")
+    """)
+    assert "sent only if it is named itself" in error

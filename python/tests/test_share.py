@@ -177,20 +177,28 @@ def test_execution_that_a_task_returns_replaces_no_edited_or_open_file(laptop):
     assert printed.splitlines() == ["True task", "False own", "False old"]
 
 
+WRITING_ITERATOR = """
+    import allhands
+    from pathlib import Path
+    def calls():
+        for name in "abc":
+            Path(name).write_text("WORD")
+            yield allhands.delayed(Path(name).read_text)()
+    print(*set(allhands.Parallel(2)(calls())))
+"""
+
+
 @pytest.mark.gate(laptop="dev")
 def test_call_sees_what_the_iterator_has_written_before_it(laptop):
-    text = """
-        import allhands
-        from pathlib import Path
-        def calls():
-            for name in "abc":
-                Path(name).write_text("WORD")
-                yield allhands.delayed(Path(name).read_text)()
-        print(*set(allhands.Parallel(2)(calls())))
-    """
     # The first run creates the files, and later runs rewrite them.
     for word in "new", "again":
-        assert laptop.run(text.replace("WORD", word), ALLHANDS_SHARE=".") == f"{word}\n"
+        assert laptop.run(WRITING_ITERATOR.replace("WORD", word), ALLHANDS_SHARE=".") == f"{word}\n"
+
+
+@pytest.mark.parametrize("laptop", ["dev"], indirect=True)
+def test_call_sees_what_the_iterator_has_written_in_the_default_folder(laptop):
+    for word in "new", "again":
+        assert laptop.run(WRITING_ITERATOR.replace("WORD", word)) == f"{word}\n"
 
 
 @pytest.mark.gate(laptop="dev")

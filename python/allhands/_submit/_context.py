@@ -178,8 +178,11 @@ class ContextObserver:
     def _build(self, directory: str, places: dict[str, _folders.Place]) -> CallEnvironment:
         if self._sources.update() or self._packed is None:
             self._packed = self._pack(pickle.dumps(self._sources.files))
-            if self._files.wants_default:
-                _native.withhold_modules(self._sources.unsent_secrets())
+
+        # A new directory on the path may add such a module, and no source.
+        if self._files.wants_default:
+            _native.withhold_modules(self._sources.unsent_secrets())
+
         sources, arrays = self._packed
         surroundings = self._surroundings | Surroundings(reload_count=self._sources.generation)
 
