@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::facts::{Fact, Facts, State, Subject};
 use super::variables::{self, SALT, Salt};
-use super::{Circumstances, own_changes, relocation_root};
+use super::{Circumstances, PROCESS, own_changes, relocation_root};
 
 /// Stored results have this type. A new format needs a new variant.
 #[derive(Debug, Serialize, Deserialize)]
@@ -98,10 +98,15 @@ pub(super) fn of_unobserved_call() -> EncodedRecord {
 
 /// `directory` is where the call has begun.
 pub(super) fn encode(
-    facts: Facts,
+    mut facts: Facts,
     directory: &Path,
     now: Circumstances<'_>,
 ) -> Option<EncodedRecord> {
+    // A named run is never shared with another user.
+    if !now.is_named_run() {
+        tie_to_home(&mut facts, directory);
+    }
+
     let has_only_variables = facts.keys().all(|it| matches!(it, Subject::Variable(_)));
     let store = |(subject, fact): (Subject, Fact)| {
         match subject.path().and_then(|path| relative_to(directory, path)) {
@@ -132,6 +137,24 @@ pub(super) fn encode(
         }
         _ => of_unobserved_call(),
     })
+}
+
+/// Adds `HOME` to the facts of a Python call that has used a file in the home, outside `directory`.
+///
+/// Its reads of that variable do not count. But `~/data` is another file for a teammate, whose check
+/// would find this user's file unchanged.
+fn tie_to_home(facts: &mut Facts, directory: &Path) {
+    if !PROCESS.get().is_some_and(|process| process.is_interpreter) {
+        return;
+    }
+    let Some(home) = variables::home().filter(|home| home.parent().is_some()) else { return };
+
+    let mut paths = facts.keys().filter_map(Subject::path);
+    if paths.any(|path| path.starts_with(&home) && relative_to(directory, path).is_none()) {
+        let id = variables::id_of(variables::HOME);
+        let state = || variables::state_now(id, *SALT).into();
+        facts.entry(Subject::Variable(id)).or_insert_with(state);
+    }
 }
 
 fn to_bytes(record: &Record) -> Vec<u8> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
 use allhands_common::net::random;
@@ -20,6 +21,8 @@ pub(super) struct Salt(pub(super) [u8; 8]);
 /// The salt of all records that this process makes.
 pub(super) static SALT: LazyLock<Salt> =
     LazyLock::new(|| Salt(random::bytes().unwrap_or_default()));
+
+pub(super) const HOME: &[u8] = b"HOME";
 
 /// The names and values of the variables, by their ids.
 type Environment = BTreeMap<u32, (OsString, OsString)>;
@@ -58,6 +61,11 @@ pub(super) fn state_now(id: u32, salt: Salt) -> State {
     found.map_or(State::Missing, |(name, value)| {
         state_of(name.as_bytes(), Some(value.as_bytes()), salt)
     })
+}
+
+/// The value of `HOME`, without that counting as a read.
+pub(super) fn home() -> Option<PathBuf> {
+    environment().get(&id_of(HOME)).map(|(_, value)| value.into())
 }
 
 pub(super) fn digest_now(id: u32, salt: Salt) -> Option<u64> {
