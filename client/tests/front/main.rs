@@ -2,6 +2,7 @@
 //! resolved by name, run and decoded, as a client and its executor would do.
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
+mod built_libraries;
 mod cached_code;
 mod cached_reads;
 mod compiler;
