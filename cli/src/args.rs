@@ -31,6 +31,7 @@ mod reference;
 mod run;
 mod scale;
 mod target;
+mod teams;
 mod trust;
 mod units;
 
@@ -45,6 +46,7 @@ pub(crate) use parallel_job::ParallelArgs;
 pub(crate) use run::{CollectArgs, ConnectArgs, LogsArgs, RunArgs};
 pub(crate) use scale::ScaleArgs;
 pub(crate) use target::{BatchSelector, CancelTarget, TaskSelector};
+pub(crate) use teams::{CloseNamespaceArgs, OpenNamespaceArgs};
 pub(crate) use trust::{
     CreateToken, IdentityCommand, JoinArgs, JoinScriptArgs, RevokeIdentity, RevokeToken,
     SpotProvider, TokenCommand,
@@ -138,7 +140,7 @@ pub(crate) enum Command {
     Dashboard(QueryArgs),
     /// List the blobs (shared arrays and large values) that workers and programs hold
     Blobs(QueryArgs),
-    /// List, remove, export or import cached results
+    /// List, remove, export, import or share cached results
     #[command(subcommand)]
     Cache(CacheCommand),
     /// List the files that tasks have changed on this machine, and put the originals back
@@ -177,6 +179,9 @@ pub(crate) enum CacheCommand {
     Stat(CacheArgs),
     /// Remove your cached results, or only the least recently used ones until a limit is met
     ///
+    /// If --namespace names one that is open to you, the results of its other members are removed
+    /// too, unless --owner is given.
+    ///
     /// The cache's database file does not shrink; its space is reused. To free the space, delete
     /// the cache's subdirectory `results` while no program or coordinator uses it.
     Clear(ClearCacheArgs),
@@ -189,6 +194,17 @@ pub(crate) enum CacheCommand {
     /// An admin's import keeps the results' owners. Anybody else imports the results of one owner,
     /// as their own. Results that the cache cannot keep are listed, and the exit code is 1.
     Import(ImportCacheArgs),
+    /// Let identities use each other's results in a namespace (for admins)
+    ///
+    /// This includes the results that they have there already. Members must trust each other: any
+    /// of them can replace or remove these results, and so run code in the others' Python programs.
+    Open(OpenNamespaceArgs),
+    /// End the sharing of a namespace, for some members or for all (for admins)
+    ///
+    /// No result is removed. Each identity keeps those that it has computed.
+    Close(CloseNamespaceArgs),
+    /// List the open namespaces with their members: your own, or all if you are an admin
+    Teams(QueryArgs),
 }
 
 #[derive(Debug, Args)]
@@ -209,8 +225,8 @@ pub(crate) struct CacheArgs {
     /// no cluster is named: ALLHANDS_CACHE, else `allhands` in the user's cache directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// Only results of this user, as `allhands cache ls` names them [default: your own, or
-    /// everybody's if you are an admin]
+    /// Only results of this user, as `allhands cache ls` names them [default: your own and
+    /// those that are shared with you, or everybody's if you are an admin]
     #[arg(long, value_name = "NAME")]
     pub(crate) owner: Option<String>,
     #[command(flatten)]
@@ -218,6 +234,7 @@ pub(crate) struct CacheArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("owner", |it| it.help("Only results of this user, as `allhands cache ls` names them [default: your own, or everybody's if you are an admin]")))]
 pub(crate) struct ExportCacheArgs {
     /// The file to write
     pub(crate) file: PathBuf,

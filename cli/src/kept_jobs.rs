@@ -7,16 +7,11 @@ use std::time::{Duration, SystemTime};
 use allhands_common::frame::COLLECTION_VERSION;
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, InspectRequest, KeptJob};
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 
 use crate::operator::{AdminClient, AdminError};
 use crate::output::{self, Table};
-
-/// How long the coordinators may take to commit a change, and how often they are asked meanwhile.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns `None` if the leader is of a release up to 0.1.5.
 pub(crate) async fn fetch(
@@ -94,10 +89,10 @@ pub(crate) async fn mark_collected(
     if !knows_collections(client).await? {
         return Ok(());
     }
-    match repeat_until_done(client, &AdminRequest::MarkCollected { job, has_files }).await {
+    match client.repeat_until_done(&AdminRequest::MarkCollected { job, has_files }).await {
         // It has expired meanwhile.
         Err(error) if is_not_found(&error) => Ok(()),
-        marked => marked,
+        marked => marked.map(drop),
     }
 }
 
@@ -115,7 +110,7 @@ pub(crate) async fn discard(
     for &job in jobs {
         // Later, a job that is not found is one that is gone as wished.
         client.request(&AdminRequest::Job(job)).await?;
-        match repeat_until_done(client, &AdminRequest::DiscardJob(job)).await {
+        match client.repeat_until_done(&AdminRequest::DiscardJob(job)).await {
             Err(error) if !is_not_found(&error) => return Err(error),
             _ => output::print_json_or_text(
                 &BTreeMap::from([("discarded", job.0)]),
@@ -136,17 +131,4 @@ async fn knows_collections(client: &AdminClient) -> anyhow::Result<bool> {
 
 fn is_not_found(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(AdminError::NotFound { .. }))
-}
-
-async fn repeat_until_done(client: &AdminClient, request: &AdminRequest) -> anyhow::Result<()> {
-    let deadline = Instant::now() + COMMIT_TIMEOUT;
-    let mut pause = POLL_INTERVAL;
-    while let AdminResponse::InProgress(what) = client.request(request).await? {
-        if Instant::now() >= deadline {
-            bail!("{what}: see `allhands status`");
-        }
-        sleep(pause).await;
-        pause = (2 * pause).min(Duration::from_secs(1));
-    }
-    Ok(())
 }

@@ -25,6 +25,10 @@ use allhands_common::wire::admin::{
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+/// How long the coordinators may take to commit a change, and how often they are asked meanwhile.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 const BUILD_VERSION: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// How long a coordinator may take to respond to a request.
@@ -191,6 +195,24 @@ impl AdminClient {
             return self.request_with_retries(opened, request).await;
         }
         response
+    }
+
+    /// Repeats a request for a change until the coordinators have committed that. Returns the
+    /// leader's last response.
+    pub(crate) async fn repeat_until_done(
+        &self,
+        request: &AdminRequest,
+    ) -> anyhow::Result<AdminResponse> {
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        let mut pause = COMMIT_POLL_INTERVAL;
+        loop {
+            let response = self.request(request).await?;
+            let AdminResponse::InProgress(what) = response else { return Ok(response) };
+            anyhow::ensure!(Instant::now() < deadline, "{what}: see `allhands status`");
+
+            sleep(pause).await;
+            pause = (2 * pause).min(Duration::from_secs(1));
+        }
     }
 
     /// Requests the information that `selection` names. A leader of an older release omits the

@@ -39,6 +39,7 @@ mod record;
 mod running;
 mod slowest;
 mod source;
+mod teams;
 mod timeline;
 mod trust;
 mod view;
@@ -288,22 +289,17 @@ pub(crate) fn run_cache_command(command: &CacheCommand) -> anyhow::Result<()> {
         CacheCommand::Clear(clear) => (clear.request()?, &clear.of),
         CacheCommand::Export(command) => return cache_files::export(command),
         CacheCommand::Import(command) => return cache_files::import(command),
+        CacheCommand::Open(command) => return teams::open(command),
+        CacheCommand::Close(command) => return teams::close(command),
+        CacheCommand::Teams(query) => return teams::list(query),
     };
     let query = &cache.query;
     let json = cache.query.json;
     let response = match cache.local_cache_dir()? {
         Some(directory) => query_directory(&directory, cache.owner.clone(), request)?,
-        None => with_client_for_role(query, Role::Client, async |operator| {
-            let owner = match command {
-                CacheCommand::Clear(clear) => clear.owner_to_clear(operator)?,
-                _ => cache.owner.clone(),
-            };
-            if let (CacheRequest::Reduce { selection, .. }, Some(owner), None) =
-                (&request, &owner, &cache.owner)
-            {
-                mention_other_owners(operator, owner, selection).await?;
-            }
-            Ok(query_cluster_cache(operator, owner, request).await?)
+        None => with_client_for_role(query, Role::Client, async |client| match command {
+            CacheCommand::Clear(clear) => clear_cluster_cache(client, clear, request).await,
+            _ => Ok(send_to_cache(client, for_owner(cache.owner.clone(), request)).await?),
         })?,
     };
     match (response, command) {
@@ -325,39 +321,71 @@ pub(crate) fn run_cache_command(command: &CacheCommand) -> anyhow::Result<()> {
     }
 }
 
-async fn query_cluster_cache(
-    operator: &AdminClient,
-    owner: Option<String>,
+async fn clear_cluster_cache(
+    client: &AdminClient,
+    clear: &ClearCacheArgs,
     request: CacheRequest,
-) -> Result<CacheResponse, AdminError> {
-    let request = match owner {
+) -> anyhow::Result<CacheResponse> {
+    // With --owner or --all-owners, the user has said whose results are meant.
+    let owner = clear.owner_to_clear(client)?;
+    let Some(own) = owner.clone().filter(|_| clear.of.owner.is_none()) else {
+        return Ok(send_to_cache(client, for_owner(owner, request)).await?);
+    };
+
+    let teams = teams::fetch(client).await?.unwrap_or_default();
+    let team = clear.namespace.as_ref().and_then(|namespace| teams.team(&own, namespace));
+    if let CacheRequest::Reduce { selection, .. } = &request {
+        let is_covered = |name: &str| name == own || team.is_some_and(|team| team.contains(name));
+        mention_other_owners(client, is_covered, selection).await?;
+    }
+
+    let request = match team {
+        Some(_) => AdminRequest::CacheOfMember { member: own, request },
+        None => for_owner(owner, request),
+    };
+    Ok(send_to_cache(client, request).await?)
+}
+
+/// The request for the results of `owner`, or else for all that the requester may see.
+fn for_owner(owner: Option<String>, request: CacheRequest) -> AdminRequest {
+    match owner {
         Some(owner) => AdminRequest::CacheOfOwner { owner, request },
         None => AdminRequest::Cache(request),
-    };
-    match operator.request(&request).await? {
+    }
+}
+
+async fn send_to_cache(
+    client: &AdminClient,
+    request: AdminRequest,
+) -> Result<CacheResponse, AdminError> {
+    match client.request(&request).await? {
         AdminResponse::Cache(response) => Ok(response),
         _ => Err(AdminError::Unexpected),
     }
 }
 
-/// Tells an admin if `selection` also has results of others than `owner`.
+/// Tells the user if `selection` also has results of owners that a clearing does not cover. An admin
+/// sees those of everybody, and others those of their teammates.
 async fn mention_other_owners(
-    operator: &AdminClient,
-    owner: &str,
+    client: &AdminClient,
+    is_covered: impl Fn(&str) -> bool,
     selection: &CacheSelection,
 ) -> Result<(), AdminError> {
-    let listing = query_cluster_cache(operator, None, CacheRequest::Functions).await?;
+    let listing = send_to_cache(client, AdminRequest::Cache(CacheRequest::Functions)).await?;
     let CacheResponse::Functions { functions, .. } = listing else { return Ok(()) };
     let selected = functions
         .iter()
         .filter(|it| it.results > 0 && selection.includes(&it.namespace, &it.function));
     let owners: BTreeSet<_> =
-        selected.map(|it| it.owner.as_str()).filter(|it| *it != owner).collect();
+        selected.map(|it| it.owner.as_str()).filter(|it| !is_covered(it)).collect();
+
+    let cure = match client.identity().subject().role {
+        Role::Admin => "--owner or --all-owners removes them",
+        _ => "--namespace removes those in a namespace that is open to you",
+    };
     if !owners.is_empty() {
-        output::notice(format_args!(
-            "the results of {} stay: --owner or --all-owners removes them",
-            Vec::from_iter(owners).join(", ")
-        ));
+        let owners = Vec::from_iter(owners).join(", ");
+        output::notice(format_args!("the results of {owners} stay: {cure}"));
     }
     Ok(())
 }

@@ -51,9 +51,10 @@ pub fn key_of(strings: &[&[u8]]) -> Option<CacheKey> {
 /// A selection of cached results.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CacheSelection {
-    /// All results that the requester may see.
+    /// All of the requester's own results, and none of a teammate's.
     All,
-    /// The results in a namespace.
+    /// The results in a namespace. If that is open to the requester, this and the following
+    /// variants also select the results of the other members.
     Namespace(String),
     /// The results of a function, in all its versions.
     Function { namespace: String, function: String },
@@ -68,6 +69,16 @@ pub enum CacheSelection {
 }
 
 impl CacheSelection {
+    /// The namespace that the selection names, if any.
+    pub fn namespace(&self) -> Option<&str> {
+        match self {
+            Self::All => None,
+            Self::Namespace(namespace)
+            | Self::Function { namespace, .. }
+            | Self::Call { namespace, .. } => Some(namespace),
+        }
+    }
+
     /// Whether the selection may contain results of this function in this namespace.
     pub fn includes(&self, of_namespace: &str, of_function: &str) -> bool {
         match self {
@@ -135,7 +146,8 @@ pub struct CachedNamespace {
     pub saved_us: u64,
 }
 
-/// A request to the cache. A client's request covers its own results, an operator's covers all.
+/// A request to the cache. A client's request covers its own results and those that its
+/// [teams](crate::teams) share, and an operator's covers all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CacheRequest {
     /// Statistics per function.

@@ -46,6 +46,7 @@ pub mod result_refs;
 pub mod role;
 pub mod segment;
 pub mod sorted;
+pub mod teams;
 pub mod time;
 pub mod trust;
 pub mod value_digest;

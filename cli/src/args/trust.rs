@@ -128,7 +128,7 @@ fn parse_token_role(text: &str) -> Result<Role, String> {
     if JOINABLE_ROLES.contains(&role) { Ok(role) } else { Err(elsewhere()) }
 }
 
-fn parse_identity_name(text: &str) -> Result<String, &'static str> {
+pub(super) fn parse_identity_name(text: &str) -> Result<String, &'static str> {
     let wrong =
         "expected 1 to 63 lower-case letters, digits and hyphens, not starting with a hyphen";
     if is_valid_name(text) { Ok(text.to_owned()) } else { Err(wrong) }

@@ -3,8 +3,9 @@
 use allhands_common::role::Role;
 use anyhow::ensure;
 
-use super::with_client_for_role;
+use super::{teams, with_client_for_role};
 use crate::args::{ExportCacheArgs, ImportCacheArgs};
+use crate::operator::{AdminClient, AdminError};
 use crate::output;
 use crate::saved_results::{self, ImportOptions, Report, ResultFilter};
 
@@ -23,6 +24,7 @@ pub(super) fn export(command: &ExportCacheArgs) -> anyhow::Result<()> {
     let report = match of.local_cache_dir()? {
         Some(directory) => saved_results::export_local(&directory, &filter, file)?,
         None => with_client_for_role(&of.query, Role::Client, async |cluster| {
+            mention_teammates(cluster, &filter).await?;
             saved_results::export(cluster, filter, file).await
         })?,
     };
@@ -45,6 +47,24 @@ pub(super) fn import(command: &ImportCacheArgs) -> anyhow::Result<()> {
         })?,
     };
     print(&report, into.query.json)
+}
+
+/// Tells a member that the export lacks results which their programs use.
+async fn mention_teammates(cluster: &AdminClient, filter: &ResultFilter) -> Result<(), AdminError> {
+    if cluster.identity().subject().role == Role::Admin || filter.owner.is_some() {
+        return Ok(());
+    }
+
+    let teams = teams::fetch(cluster).await?.unwrap_or_default();
+    for (namespace, _) in teams.iter() {
+        if filter.namespace.as_ref().is_none_or(|wanted| wanted == namespace) {
+            output::notice(format_args!(
+                "of the open namespace `{namespace}`, only the results that you have computed are \
+                 exported: an admin can export those of all members"
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn print(report: &Report, json: bool) -> anyhow::Result<()> {

@@ -170,9 +170,10 @@ impl PreviousResults {
         else {
             return false;
         };
-        self.owner = functions.first().map(|it| it.owner.clone()).filter(|it| it != EMBEDDED_OWNER);
         let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
+        // Other namespaces may have the results of teammates.
+        self.owner = functions.first().map(|it| it.owner.clone()).filter(|it| it != EMBEDDED_OWNER);
         functions.retain(|it| it.function != RELEASED_FILE_LISTS);
         let own_build_id = program::own_build_id().map(|id| id.to_string());
         let is_other = |it: &&CachedFunction| {

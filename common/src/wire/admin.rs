@@ -14,6 +14,7 @@ use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, Wo
 use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::role::Role;
+use crate::teams::TeamChange;
 use crate::time::ClusterTime;
 use crate::trust::{IssuedIdentity, Token, TrustChange};
 use crate::wire::cache_transfer::{TransferRequest, TransferResponse};
@@ -59,7 +60,8 @@ pub enum AdminRequest {
     },
     /// The latest log lines and the progress of a job's tasks.
     LogsAndProgress(JobId),
-    /// A request to the result cache. It covers a user's own results, and all for an admin.
+    /// A request to the result cache. It covers a user's own results and those that their teams
+    /// share, and all for an admin.
     Cache(CacheRequest),
     /// The status of the coordinator that receives the request, which need not be the leader.
     NodeStatus,
@@ -148,6 +150,10 @@ pub enum AdminRequest {
     MarkCollected { job: JobId, has_files: bool },
     /// Removes a finished detached job. The caller repeats the request until the job is not found.
     DiscardJob(JobId),
+    /// Opens or closes a namespace of the cache. The caller repeats the request until it is done.
+    ChangeTeam(TeamChange),
+    /// Like [`Self::CacheOfOwner`], with the results that the teams of `member` share.
+    CacheOfMember { member: String, request: CacheRequest },
 }
 
 /// The first bytes of a batch's id, which users type as a short id.

@@ -19,6 +19,7 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::program::Program;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
+use allhands_common::teams::TeamChange;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::TrustChange;
 use allhands_common::wire::client::PersistRequest;
@@ -263,6 +264,16 @@ pub enum Command {
     /// Counts a task of `job` that has returned a value as failed, since its program has rejected
     /// that. The error's call is the task's function. For display only.
     Reject { job: JobId, error: Box<Error> },
+    /// Opens or closes a namespace of the cache.
+    ChangeTeam(TeamChange),
+    /// Like [`Self::ReduceCache`] for `member`, and for all other members if the selection's
+    /// namespace is still open to that identity.
+    ReduceTeamCache {
+        member: String,
+        selection: CacheSelection,
+        limits: CacheLimits,
+        request_id: u64,
+    },
 }
 
 /// A change of a [driver](allhands_common::wire::driver).
@@ -372,6 +383,8 @@ impl HasBulk for Command {
             | Self::CollectJob { .. }
             | Self::DiscardJob { .. }
             | Self::ReduceCache { .. }
+            | Self::ReduceTeamCache { .. }
+            | Self::ChangeTeam(_)
             | Self::Persist { .. }
             | Self::Lease { .. }
             | Self::Trust(_)

@@ -449,6 +449,8 @@ fn propose_operator_cancel(
         | AdminRequest::LogsAndProgress(_)
         | AdminRequest::Cache(_)
         | AdminRequest::CacheOfOwner { .. }
+        | AdminRequest::CacheOfMember { .. }
+        | AdminRequest::ChangeTeam(_)
         | AdminRequest::TransferCache(_)
         | AdminRequest::ForwardDashboard { .. }
         | AdminRequest::Blobs

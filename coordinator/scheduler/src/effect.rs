@@ -16,6 +16,7 @@ use allhands_common::id::{
 };
 use allhands_common::range::TaskRange;
 use allhands_common::resident::ResidentRef;
+use allhands_common::teams::Members;
 use allhands_common::trust::{TrustChange, TrustError};
 use allhands_common::wire::history::Summary;
 use bytes::Bytes;
@@ -46,6 +47,8 @@ pub enum Effect {
     /// Remove results from the cache.
     ReduceCache {
         owner: Option<String>,
+        /// The team whose results are removed along with the owner's. It may be empty.
+        team: Members,
         /// The results to remove.
         selection: CacheSelection,
         /// How much of the selection may stay.
@@ -172,6 +175,8 @@ pub enum Effect {
         /// The reason, if it was refused.
         refused: Option<TrustError>,
     },
+    /// These identities have joined or left the team of a namespace.
+    TeamChanged { namespace: String, identities: Members },
     /// A worker has joined or left the cluster.
     RosterChanged {
         worker: WorkerId,

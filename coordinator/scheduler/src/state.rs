@@ -31,6 +31,7 @@ mod shared_segments;
 mod snapshot;
 mod summaries;
 mod supervision;
+mod teams;
 mod trust;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -39,7 +40,6 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::caching::CacheLimits;
 use allhands_common::failure::Failed;
 use allhands_common::id::{
     BatchId, BootId, JobId, LogIndex, RequestId, SegmentId, SessionId, TaskId, WorkerId,
@@ -48,6 +48,7 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::program::Program;
 use allhands_common::range::RangeSet;
 use allhands_common::resources::Resources;
+use allhands_common::teams::{Members, Teams};
 use allhands_common::time::ClusterTime;
 use serde::{Deserialize, Serialize};
 
@@ -85,7 +86,7 @@ use crate::{Command, Effect, Entry};
 use apply::{InitialTasks, NewBatch, NewJob};
 use ended_calls::EndedCalls;
 use links::SurvivingChildren;
-use result_cache::FinishedAttempt;
+use result_cache::{FinishedAttempt, Reduction};
 use summaries::Summaries;
 
 /// The result of applying the log.
@@ -120,8 +121,8 @@ pub struct State {
     /// Task counts per job, for the history.
     summaries: Summaries,
     /// The large results that are stored outside their segments. `None` without
-    /// [`Features::resident_values`]. A snapshot stores the fields from here to `lost_workers`
-    /// after the others.
+    /// [`Features::resident_values`]. A snapshot stores the fields from here to `teams` after the
+    /// others.
     #[serde(skip)]
     value_table: Option<ValueTable>,
     #[serde(skip)]
@@ -145,6 +146,8 @@ pub struct State {
     first_job_apart: JobId,
     #[serde(skip)]
     lost_workers: BTreeMap<WorkerId, Loss>,
+    #[serde(skip)]
+    teams: Teams,
     /// In a replicated state, they follow from `protocol`.
     #[serde(skip)]
     features: Features,
@@ -438,19 +441,13 @@ impl State {
                 });
             }
             Command::ReduceCache { owner, selection, limits, request_id } => {
-                if limits == CacheLimits::NONE {
-                    self.exclude_from_cache(owner.as_deref(), &selection);
-                }
-
-                let first_later_segment = self.next_segment;
-                out.push(Effect::ReduceCache {
-                    owner,
-                    selection,
-                    limits,
-                    request_id,
-                    first_later_segment,
-                });
+                let reduction = Reduction { selection, limits, request_id };
+                self.reduce_cache(owner, Members::new(), reduction, out);
             }
+            Command::ReduceTeamCache { member, selection, limits, request_id } => {
+                self.reduce_team_cache(member, Reduction { selection, limits, request_id }, out);
+            }
+            Command::ChangeTeam(change) => self.change_team(&change, out),
             Command::ImportResults { page, request_id } => {
                 out.push(Effect::ImportResults { page, request_id });
             }

@@ -39,6 +39,7 @@ mod service;
 mod stale;
 mod statistics;
 mod table;
+mod teammates;
 mod verdicts;
 
 use crate::extent::Extent;
@@ -76,6 +77,7 @@ use refresh::{PendingRefresh, UnwrittenKeys};
 use service::Service;
 pub(crate) use service::transfer::Transfer;
 pub(crate) use table::{Page, Table};
+pub(crate) use teammates::Teammates;
 
 /// A page of another coordinator's results.
 #[derive(Debug)]
@@ -125,8 +127,8 @@ impl std::fmt::Debug for LocalStore {
     }
 }
 
-/// The owner of results. It is part of every key in the table, so owners cannot find each other's
-/// results.
+/// The owner of results. It is part of every key in the table, so owners find each other's
+/// results only as [`Teammates`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Owner([u8; 8]);
 
@@ -183,6 +185,7 @@ pub(crate) enum Request {
         /// The arguments that still exist. Those of finished tasks may be gone.
         arguments: Vec<Rows>,
         owner: String,
+        teammates: Teammates,
         caching: Caching,
         checked: Checked,
         now_ms: u64,
@@ -194,6 +197,7 @@ pub(crate) enum Request {
         range: TaskRange,
         arguments: Rows,
         owner: String,
+        teammates: Teammates,
         caching: Caching,
         checked: Checked,
         now_ms: u64,
@@ -213,6 +217,7 @@ pub(crate) enum Request {
         /// Set if the table may have older results for these keys.
         pending_refresh: Option<Arc<PendingRefresh>>,
         owner: String,
+        teammates: Teammates,
         caching: Caching,
         /// The id of the argument segment. Segment ids increase, so they show which of two calls is
         /// newer.
@@ -224,6 +229,7 @@ pub(crate) enum Request {
     /// `argument_segment`. Replaces a dropped `Publish`.
     Invalidate {
         keys: Vec<CacheKey>,
+        teammates: Teammates,
         argument_segment: SegmentId,
         pending_refresh: Option<Arc<PendingRefresh>>,
     },
@@ -231,6 +237,7 @@ pub(crate) enum Request {
     /// after this request have their arguments in segment `next_segment` or later.
     Reduce {
         owner: Option<String>,
+        teammates: Teammates,
         selection: CacheSelection,
         limits: CacheLimits,
         now_ms: u64,
@@ -245,9 +252,15 @@ pub(crate) enum Request {
     /// Report the blobs that results need.
     ListNeededBlobs,
     /// Report the statistics of functions.
-    Statistics { owner: Option<String>, now_ms: u64, responder: Responder },
+    Statistics { owner: Option<String>, teammates: Teammates, now_ms: u64, responder: Responder },
     /// Report which keys have results.
-    Find { owner: String, keys: Vec<CacheKey>, now_ms: u64, responder: Responder },
+    Find {
+        owner: String,
+        teammates: Teammates,
+        keys: Vec<CacheKey>,
+        now_ms: u64,
+        responder: Responder,
+    },
     /// Report what remains to be copied from other coordinators. If this coordinator has `missed`
     /// log entries, clear the table first.
     CatchUp { missed: bool },
@@ -530,8 +543,8 @@ impl Cache {
         let keys = if caching.refresh { table_keys(owner, arguments) } else { Vec::new() };
         let argument_segment = *argument_segment;
         match request {
-            Request::Publish { pending_refresh, .. } => {
-                Request::Invalidate { keys, argument_segment, pending_refresh }
+            Request::Publish { teammates, pending_refresh, .. } => {
+                Request::Invalidate { keys, teammates, argument_segment, pending_refresh }
             }
             other => other,
         }
@@ -580,15 +593,17 @@ pub fn query_directory(
     let (sender, receiver) = mpsc::channel();
     let responder = Responder::new(move |reply| _ = sender.send(reply));
     let now_ms = wall_clock_ms();
+    let teammates = Teammates::default();
     match request {
         CacheRequest::Functions => {
-            cache.send(Request::Statistics { owner, now_ms, responder });
+            cache.send(Request::Statistics { owner, teammates, now_ms, responder });
         }
         CacheRequest::Reduce { selection, limits } => {
             let next_segment = SegmentId(0);
             let responder = Some(responder);
             cache.send(Request::Reduce {
                 owner,
+                teammates,
                 selection,
                 limits,
                 now_ms,

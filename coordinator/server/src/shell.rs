@@ -623,6 +623,7 @@ impl Shell {
                 }
                 Effect::ReduceCache {
                     owner,
+                    team,
                     selection,
                     limits,
                     request_id,
@@ -630,6 +631,7 @@ impl Shell {
                 } => {
                     self.reduce_cache(
                         owner.clone(),
+                        team,
                         selection.clone(),
                         *limits,
                         *request_id,

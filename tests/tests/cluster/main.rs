@@ -9,6 +9,9 @@
 #[expect(dead_code, reason = "the tests of the command use the rest")]
 mod support;
 
+#[path = "../../../client/tests/front/built_libraries.rs"]
+mod built_libraries;
+
 use std::time::Instant;
 use std::{panic, thread};
 
@@ -71,6 +74,7 @@ mod saves;
 mod scale;
 mod shown_programs;
 mod slow_disk;
+mod teams;
 mod tools;
 mod tunnel;
 mod upgrade;
@@ -266,6 +270,13 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         owners::user_sees_the_status_but_may_not_administer,
         owners::worker_with_one_unix_user_serves_one_identity,
         owners::users_list_and_clear_only_their_own_cached_results,
+        teams::members_use_each_others_results_while_the_namespace_is_open,
+        teams::only_admins_open_and_close_and_mistakes_are_explained,
+        teams::members_list_clear_and_export_no_private_result_of_another,
+        teams::member_waits_for_an_equal_call_and_learns_nothing_of_its_job,
+        teams::open_namespace_survives_a_new_leader_and_a_restart,
+        teams::large_results_reach_a_member_with_another_unix_user,
+        teams::checkouts_that_are_built_apart_share_the_results_of_a_version,
         http::dashboard_is_forwarded_from_a_coordinator_without_an_http_port,
         http::coordinators_expose_health_and_metrics_over_http,
         http::without_a_login_nothing_of_users_is_shown,

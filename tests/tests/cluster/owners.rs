@@ -12,6 +12,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::{host_port, local};
+use allhands_common::teams::TeamChange;
 use allhands_common::trust::TrustChange;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, InspectRequest, MemberChange};
 use allhands_common::wire::cache_transfer::{ResultFilter, ResultPage, TransferRequest};
@@ -30,11 +31,11 @@ pub(crate) fn join(dev: &Dev, name: &str) -> PathBuf {
     directory
 }
 
-fn ask(user: &Path, line: &str) -> (Option<i32>, String, String) {
+pub(crate) fn ask(user: &Path, line: &str) -> (Option<i32>, String, String) {
     run(allhands(line.split(' ')).args(["--patience", "60"]).env("ALLHANDS_CLUSTER", user))
 }
 
-fn respond(user: &Path, line: &str) -> String {
+pub(crate) fn respond(user: &Path, line: &str) -> String {
     let (code, out, error) = ask(user, line);
     assert_eq!(code, Some(0), "`{line}` should succeed: {error}");
     out
@@ -155,6 +156,11 @@ pub(crate) fn user_sees_the_status_but_may_not_administer() {
         AdminRequest::TransferCache(TransferRequest::Read {
             filter: ResultFilter { owner: Some("bob".into()), ..ResultFilter::default() },
             after: None,
+        }),
+        AdminRequest::CacheOfMember { member: "bob".into(), request: CacheRequest::Functions },
+        AdminRequest::ChangeTeam(TeamChange::Open {
+            namespace: "team".into(),
+            members: ["ann".into()].into(),
         }),
         AdminRequest::ChangeTrust(TrustChange::Revoke { name: "admin".into() }),
         AdminRequest::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),

@@ -28,7 +28,7 @@ fn with_another_user(test: impl FnOnce(&Dev)) {
     with_users(&format!("--user={NOBODY}:{NOBODY}"), test);
 }
 
-fn with_users(flag: &str, test: impl FnOnce(&Dev)) {
+pub(crate) fn with_users(flag: &str, test: impl FnOnce(&Dev)) {
     if !rustix::process::geteuid().is_root() {
         return skip("needs root, to start tasks as another user");
     }

@@ -240,9 +240,16 @@ fn tell_of_latest(settings: &CacheSettings, listed: &[CachedFunction]) {
         1 => "1 stored result is".to_owned(),
         count => format!("{count} stored results are"),
     };
+
+    // In an open namespace, the other build may be that of a teammate.
+    let may_be_of_team = latest.version.contains('@') && !latest.namespace.is_empty();
+    let for_teams = match may_be_of_team {
+        true => ". A team shares only the results of a function with a `version`",
+        false => "",
+    };
     notice(format_args!(
         "{}: {results} not used, since {cause}. If that does not affect them, start the program \
-         again with {ALLHANDS_RESUME}=any-build",
+         again with {ALLHANDS_RESUME}=any-build{for_teams}",
         latest.function
     ));
 }

@@ -11,6 +11,7 @@ use super::Demand;
 use crate::id::{BatchId, JobId, WorkerId};
 use crate::named_fields::named_fields;
 use crate::resources::Resources;
+use crate::teams::Teams;
 use crate::trust::Expiry;
 use crate::wire::measurement::{FileMode, PathMode};
 
@@ -41,6 +42,8 @@ named_fields! {
         pub program_output: Option<bool>,
         /// Whether to list the detached jobs that run or are not collected.
         pub kept_jobs: Option<bool>,
+        /// Whether to list the open namespaces of the cache.
+        pub teams: Option<bool>,
     }
 }
 
@@ -65,6 +68,8 @@ named_fields! {
         pub kept_jobs: Option<BTreeMap<JobId, KeptJob>>,
         /// Whether each job is a finished one that has stayed beyond its retention.
         pub are_jobs_overdue: Option<bool>,
+        /// A user gets only the namespaces that are open to them.
+        pub teams: Option<Teams>,
     }
 }
 
@@ -152,6 +157,7 @@ mod tests {
     use super::*;
     use crate::codec;
     use crate::role::Role;
+    use crate::teams::TeamChange;
     use crate::trust::UnixSeconds;
 
     fn assert_encoding<T: Serialize + DeserializeOwned + PartialEq + Debug>(
@@ -181,6 +187,9 @@ mod tests {
     /// Field names must not change, because other releases would silently skip a renamed field.
     #[test]
     fn fields_match_golden_bytes() {
+        let mut teams = Teams::default();
+        teams.apply(&TeamChange::Open { namespace: "n".into(), members: ["m".into()].into() });
+
         assert_encoding(
             InspectRequest {
                 workers: Some(true),
@@ -193,11 +202,12 @@ mod tests {
                 program_of: Some(JobId(7)),
                 program_output: Some(true),
                 kept_jobs: Some(true),
+                teams: Some(true),
             },
-            b"\x0a\x13dispensable_workers\x01\x01\x09kept_jobs\x01\x01\x0bneeds_cache\x01\0\
+            b"\x0b\x13dispensable_workers\x01\x01\x09kept_jobs\x01\x01\x0bneeds_cache\x01\0\
               \x09pool_arch\x04\x03arm\x0cpool_failure\x02\x01x\
               \x0epool_resources\x03\x02\0\0\x0aprogram_of\x01\x07\
-              \x0eprogram_output\x01\x01\x08programs\x01\x01\x07workers\x01\x01",
+              \x0eprogram_output\x01\x01\x08programs\x01\x01\x05teams\x01\x01\x07workers\x01\x01",
         );
         assert_encoding(
             InspectResponse {
@@ -214,11 +224,12 @@ mod tests {
                 programs: Some([(JobId(3), ProgramDetails::default())].into()),
                 kept_jobs: Some([(JobId(4), KeptJob::default())].into()),
                 are_jobs_overdue: Some(false),
+                teams: Some(teams),
             },
-            b"\x09\x11are_jobs_finished\x01\x01\x10are_jobs_overdue\x01\0\x06demand\x03\x05\x02\0\
+            b"\x0a\x11are_jobs_finished\x01\x01\x10are_jobs_overdue\x01\0\x06demand\x03\x05\x02\0\
               \x13dispensable_workers\x02\x01\x07\x0cis_dismissed\x01\0\x09kept_jobs\x03\x01\x04\0\
               \x14overdue_certificates\x07\x01\x01\x01\x01w\x01\x02\x08programs\x03\x01\x03\0\
-              \x07workers\x03\x01\x07\0",
+              \x05teams\x06\x01\x01n\x01\x01m\x07workers\x03\x01\x07\0",
         );
         assert_encoding(
             ProgramDetails {

@@ -135,11 +135,14 @@ impl Dispatcher {
             Effect::LineageChanged { task } => self.on_lineage_changed(state, task),
             Effect::RerunOpened { task } => self.on_rerun_opened(now, state, task),
             Effect::CallerTracked { caller } => self.request_arguments(state, caller, out),
-            Effect::ReduceCache { selection, limits, .. } => {
+            Effect::ReduceCache { team, selection, limits, .. } => {
                 // After a clearing, no call may share a computation that has begun before it.
                 if limits == CacheLimits::NONE {
-                    self.single_flight.close_computations(state, &selection);
+                    self.single_flight.close_computations(state, &selection, !team.is_empty());
                 }
+            }
+            Effect::TeamChanged { namespace, identities } => {
+                self.single_flight.on_team_changed(state, &self.backlog, &namespace, &identities);
             }
 
             // Blobs.
@@ -261,7 +264,7 @@ impl Dispatcher {
             self.stop_watching_first_start(job);
         }
         self.failures.record(state, id, range);
-        self.single_flight.share_outcomes(&self.backlog, id, range, out);
+        self.single_flight.share_outcomes(state, &self.backlog, id, range, out);
         self.task_handler(state).wake_waiters(id, range);
         self.blobs.chunk_needs.remove_tasks(id, range);
         self.task_handler(state).requeue(id);

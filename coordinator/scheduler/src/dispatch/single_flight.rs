@@ -11,6 +11,7 @@
 //! so at worst a key is computed twice.
 
 mod reservations;
+mod teams;
 
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -22,6 +23,7 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::CacheStep;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::teams::team_key;
 use allhands_common::time::Instant;
 
 use super::Timer;
@@ -32,6 +34,7 @@ use super::timers::Timers;
 use crate::state::Batch;
 use crate::{Action, State};
 use reservations::Reservations;
+use teams::computation_keys;
 
 /// Maximum number of tasks looked up per step. The shell reads the arguments of all of them.
 const LOOKUPS_PER_STEP_MAX: u32 = 1 << 14;
@@ -213,13 +216,21 @@ impl SingleFlight {
     /// Shares the outcomes of tasks that have ended with their waiters.
     pub(super) fn share_outcomes(
         &mut self,
+        state: &State,
         backlog: &Backlog,
         id: BatchId,
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        for (source, recipients) in self.take_computations(backlog, id, range) {
-            out.push(Action::ShareOutcome { source, recipients });
+        for (source, waiting) in self.take_computations(backlog, id, range) {
+            // Other identities get a result only from the cache, and no failure at all.
+            let (of_teammates, recipients): (Vec<_>, Vec<_>) =
+                waiting.into_iter().partition(|task| state.have_other_owners(id, task.batch));
+            self.look_up_again(&of_teammates);
+
+            if !recipients.is_empty() {
+                out.push(Action::ShareOutcome { source, recipients });
+            }
         }
     }
 
@@ -238,7 +249,12 @@ impl SingleFlight {
 
     /// After the cache was cleared, stops new waiters from joining the computations whose results
     /// will no longer be cached.
-    pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
+    pub(super) fn close_computations(
+        &mut self,
+        state: &State,
+        which: &CacheSelection,
+        is_for_team: bool,
+    ) {
         let in_progress = &self.in_progress;
         let is_stale = |computation: &Computation| {
             let progress =
@@ -247,6 +263,9 @@ impl SingleFlight {
                 .is_some_and(|progress| computation.computing_task.index < progress.uncached_below)
         };
         let stale: Vec<CacheKey> = match which {
+            CacheSelection::Call { namespace, key, .. } if is_for_team => {
+                Vec::from([*key, team_key(namespace, *key)])
+            }
             CacheSelection::Call { key, .. } => Vec::from([*key]),
             _ => {
                 let stale = in_progress.iter().filter(|(_, computation)| is_stale(computation));
@@ -383,6 +402,7 @@ impl TaskHandler<'_> {
         let cache_step = batch.spec.cache_step();
         // A delayed task must not make other tasks wait.
         let is_shared = batch.spec.policy.delay_ms.is_none();
+        let computation_key = computation_keys(self.state, id);
 
         let mut steps = Vec::new();
         let mut to_compute = RangeSet::new();
@@ -394,7 +414,7 @@ impl TaskHandler<'_> {
             let task = TaskId { batch: id, index };
             let awaits_cache = active.awaiting_cache.contains(index);
 
-            let role = match key.filter(|_| is_shared) {
+            let role = match key.filter(|_| is_shared).map(&computation_key) {
                 Some(key) => {
                     // The result may have reached the cache just after this look-up, and would be
                     // computed a second time.

@@ -7,7 +7,7 @@
 
 use allhands_common::frame::{
     CACHE_TRANSFER_VERSION, COLLECTION_VERSION, DRIVER_VERSION, LINEAGE_VERSION,
-    RESIDENT_VALUES_VERSION, RETURNED_EXECUTIONS_VERSION, SAVE_VERSION,
+    RESIDENT_VALUES_VERSION, RETURNED_EXECUTIONS_VERSION, SAVE_VERSION, TEAM_VERSION,
 };
 use allhands_common::id::JobId;
 use allhands_common::wire::direct::DIRECT_VERSION;
@@ -37,6 +37,8 @@ pub struct Features {
     pub collections: bool,
     /// The state remembers the workers that were lost.
     pub lost_workers: bool,
+    /// Namespaces of the cache can be opened to several identities.
+    pub teams: bool,
 }
 
 impl Features {
@@ -53,6 +55,7 @@ impl Features {
         saves: false,
         collections: false,
         lost_workers: false,
+        teams: false,
     };
 
     /// The features of a replicated state whose log has this protocol.
@@ -68,6 +71,7 @@ impl Features {
             saves: protocol >= SAVE_VERSION,
             collections: protocol >= COLLECTION_VERSION,
             lost_workers: protocol >= COLLECTION_VERSION,
+            teams: protocol >= TEAM_VERSION,
         }
     }
 }

@@ -1,12 +1,14 @@
 //! The decisions about the result cache that follow from the log. The cached results themselves are
 //! not part of the state: each coordinator writes them to its own disk, as an effect.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::caching::CacheSelection;
+use allhands_common::caching::{CacheLimits, CacheSelection};
 use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::id::{AttemptId, BatchId};
 use allhands_common::range::TaskRange;
+use allhands_common::teams::Members;
 use bytes::Bytes;
 
 use super::State;
@@ -18,6 +20,13 @@ pub(super) struct FinishedAttempt {
     pub(super) attempt: AttemptId,
     pub(super) task_us: u32,
     pub(super) finished_at_ms: u64,
+}
+
+/// What a command removes from the results of its owners.
+pub(super) struct Reduction {
+    pub(super) selection: CacheSelection,
+    pub(super) limits: CacheLimits,
+    pub(super) request_id: u64,
 }
 
 impl State {
@@ -62,18 +71,58 @@ impl State {
         }
     }
 
+    /// Removes results of `owner` and of `team`, or of everybody if there is no owner.
+    pub(super) fn reduce_cache(
+        &mut self,
+        owner: Option<String>,
+        team: Members,
+        reduction: Reduction,
+        out: &mut Vec<Effect>,
+    ) {
+        let Reduction { selection, limits, request_id } = reduction;
+        if limits == CacheLimits::NONE {
+            let is_covered = |name: &str| {
+                owner.as_ref().is_none_or(|owner| owner == name) || team.contains(name)
+            };
+            self.exclude_from_cache(is_covered, &selection);
+        }
+
+        out.push(Effect::ReduceCache {
+            owner,
+            team,
+            selection,
+            limits,
+            request_id,
+            first_later_segment: self.next_segment,
+        });
+    }
+
+    /// Removes results of all members, since the next call would otherwise get a teammate's.
+    pub(super) fn reduce_team_cache(
+        &mut self,
+        member: String,
+        reduction: Reduction,
+        out: &mut Vec<Effect>,
+    ) {
+        let namespace = reduction.selection.namespace();
+        let team = namespace.and_then(|namespace| self.teams.team(&member, namespace));
+        self.reduce_cache(Some(member), team.cloned().unwrap_or_default(), reduction, out);
+    }
+
     /// When cached results are cleared, prevents already submitted tasks from adding their results,
     /// which may be stale too. Clearing a single call affects no batch here, because the cache
-    /// handles that case by key.
-    pub(super) fn exclude_from_cache(&mut self, owner: Option<&str>, selection: &CacheSelection) {
+    /// handles that case by key. `is_covered` takes the owner of a batch.
+    fn exclude_from_cache(
+        &mut self,
+        is_covered: impl Fn(&str) -> bool,
+        selection: &CacheSelection,
+    ) {
         if matches!(selection, CacheSelection::Call { .. }) {
             return;
         }
         let Self { batches, jobs, .. } = self;
         for batch in batches.values_mut() {
-            let owner_matches = || {
-                owner.is_none_or(|owner| jobs.get(&batch.job).is_some_and(|job| job.owner == owner))
-            };
+            let owner_matches = || is_covered(jobs.get(&batch.job).map_or("", |job| &job.owner));
             let caching = batch.spec.policy.caching.as_ref();
             if caching
                 .is_some_and(|caching| selection.includes(&caching.namespace, &caching.function))

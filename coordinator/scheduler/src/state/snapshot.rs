@@ -14,6 +14,7 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::codec::{self, DecodeError};
 use allhands_common::id::{JobId, WorkerId};
+use allhands_common::teams::Teams;
 
 use super::{
     Arrivals, Drivers, Features, Lineage, Loss, ParkedSession, SharedSegments, State, Supervision,
@@ -44,6 +45,7 @@ struct LaterParts {
     collections: BTreeMap<JobId, Arrivals>,
     first_job_apart: JobId,
     lost_workers: BTreeMap<WorkerId, Loss>,
+    teams: Teams,
 }
 
 /// Why a snapshot cannot be loaded.
@@ -89,7 +91,8 @@ impl State {
 
         if self.features.collections {
             bytes[0] = VERSION;
-            let last_parts = (&self.collections, self.first_job_apart, &self.lost_workers);
+            let last_parts =
+                (&self.collections, self.first_job_apart, &self.lost_workers, &self.teams);
             codec::encode(&last_parts, &mut bytes).expect("the state is plain data");
         }
 
@@ -132,6 +135,7 @@ impl State {
             collections: parts.collections,
             first_job_apart: parts.first_job_apart,
             lost_workers: parts.lost_workers,
+            teams: parts.teams,
             ..self
         }
     }

@@ -129,6 +129,11 @@ impl State {
     pub(super) fn change_trust(&mut self, change: TrustChange, out: &mut Vec<Effect>) {
         let refused = self.trust.apply(&change).err();
         if let (TrustChange::Revoke { name }, None) = (&change, &refused) {
+            // The team must not go on using the results of an identity that is no longer trusted.
+            for departure in self.teams.departures_of(name) {
+                self.change_team(&departure, out);
+            }
+
             self.stop_drivers_of(name, out);
             let owned_sessions = self.sessions.iter().filter(|(_, session)| session.owner == *name);
             let owned_sessions: Vec<SessionId> = owned_sessions.map(|(id, _)| *id).collect();

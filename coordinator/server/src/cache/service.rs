@@ -6,6 +6,7 @@ mod log_links;
 mod lookups;
 mod requests;
 mod spools;
+mod teams;
 pub(super) mod transfer;
 
 use std::collections::BTreeMap;
@@ -36,7 +37,7 @@ use super::outcomes::HitsBuilder;
 use super::refresh::PendingRefresh;
 use super::stale::StaleCalls;
 use super::table::{Changes, Removal, Table, function_id};
-use super::{Config, Owner, Request, Rows, ServiceEvent, evict};
+use super::{Config, Owner, Request, Rows, ServiceEvent, Teammates, evict};
 use crate::extent::Extent;
 
 /// Published results are written after this long without a request.
@@ -92,6 +93,7 @@ struct Publication<'a> {
     outcomes: &'a Rows,
     extent: Option<&'a Extent>,
     held_blobs: &'a [Blob],
+    teammates: &'a Teammates,
     argument_segment: SegmentId,
     at_ms: u64,
     task_us: u32,
@@ -268,6 +270,7 @@ impl Service {
             outcomes,
             extent,
             held_blobs,
+            teammates,
             argument_segment,
             at_ms: computed_at_ms,
             task_us,
@@ -295,12 +298,14 @@ impl Service {
             // Cache only values, and none that refer to data that only their program has.
             let Some(needs) = outcome.blobs() else { continue };
             let key = key_owner.table_key(&key);
-            if self.stale_calls.is_stale(&key, argument_segment) {
+            if self.is_stale(teammates, key, argument_segment) {
                 continue;
             }
             if caching.refresh {
-                self.stale_calls.invalidate_before(key, argument_segment);
+                self.mark_stale(teammates, key, argument_segment);
             }
+            self.supersede_teammates(teammates, key);
+
             if needs.is_empty() {
                 let extent = extent.and_then(|it| it.part(outcomes.segment.bytes(), value));
                 let bytes = self.encode_result(&key, &head, outcome, extent.as_ref());
@@ -466,6 +471,7 @@ impl Service {
     fn reduce_to_limits(
         &mut self,
         owner: Option<&str>,
+        teammates: &Teammates,
         selection: &CacheSelection,
         limits: CacheLimits,
         now_ms: u64,
@@ -474,11 +480,15 @@ impl Service {
         self.flush_all();
         let table = self.try_table()?;
         let gone = match selection {
-            CacheSelection::Call { key, .. } => table.remove(&[*key]),
+            CacheSelection::Call { key, .. } => {
+                let mut keys = self.keys_of_teammates(teammates, *key);
+                keys.push(*key);
+                table.remove(&keys)
+            }
             _ => table.functions().and_then(|functions| {
                 let theirs = |id| {
                     functions.get(&id).is_some_and(|function| {
-                        owner.is_none_or(|owner| owner == function.owner)
+                        is_covered(function, owner, teammates)
                             && selection.includes(&function.namespace, &function.function)
                     })
                 };
@@ -497,6 +507,11 @@ impl Service {
         self.report_blob_changes(Vec::new(), released_blobs);
         Ok(result_count)
     }
+}
+
+/// Whether a request of `owner` covers the results of `function`. Without an owner, it covers all.
+fn is_covered(function: &CachedFunction, owner: Option<&str>, teammates: &Teammates) -> bool {
+    owner.is_none_or(|owner| owner == function.owner) || teammates.include(function)
 }
 
 /// Re-encodes a result's blob references without the id of the worker that produced the result,

@@ -210,6 +210,15 @@ impl Reader<'_> {
         self.get(key, &mut Vec::new()).map(|(head, _)| head)
     }
 
+    /// Like [`Self::header`], without reading the value to verify the checksum.
+    pub(super) fn unverified_header(&self, key: &CacheKey) -> Option<ResultHeader> {
+        entry::decode_header(self.table.results.get(&self.txn, &key.0).ok()??)
+    }
+
+    pub(super) fn function(&self, id: u64) -> Option<CachedFunction> {
+        decode_function(self.table.functions.get(&self.txn, &id.to_le_bytes()).ok()??)
+    }
+
     /// Gets these blobs from `store`, and links missing ones into it from the cache's files. `None`
     /// if any is in neither, or its file is damaged.
     pub(super) fn load_blobs(&self, blobs: &[BlobRef], store: &Store) -> Option<Vec<Blob>> {

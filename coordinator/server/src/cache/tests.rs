@@ -18,6 +18,7 @@ use allhands_common::segment::{DONE, FAILED, STORED, Segment, SegmentBuilder};
 use super::*;
 
 mod logged_values;
+mod teams;
 mod transfer;
 
 const BATCH: BatchId = BatchId([1; 16]);
@@ -78,6 +79,7 @@ fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms:
     let task_us = 1000;
     let held_blobs = cache.hold_blobs(&outcomes);
     cache.send(Request::Publish {
+        teammates: Teammates::default(),
         extent: None,
         arguments,
         outcomes,
@@ -104,6 +106,7 @@ fn look_up(
     let arguments = vec![arguments(numbers)];
     let owner = owner.to_owned();
     cache.send(Request::LookUp {
+        teammates: Teammates::default(),
         checked: Checked::default(),
         batch,
         range,
@@ -135,7 +138,12 @@ fn ask(cache: &mut Cache, request: impl FnOnce(Responder) -> Request) -> CacheRe
 }
 
 fn functions(cache: &mut Cache) -> Vec<CachedFunction> {
-    match ask(cache, |responder| Request::Statistics { owner: None, now_ms: 0, responder }) {
+    match ask(cache, |responder| Request::Statistics {
+        teammates: Teammates::default(),
+        owner: None,
+        now_ms: 0,
+        responder,
+    }) {
         CacheResponse::Functions { functions, .. } => functions,
         other => panic!("unexpected {other:?}"),
     }
@@ -198,6 +206,7 @@ fn large_lookup_is_answered_in_parts() {
         let owner = "ann".to_owned();
         let caching = caching("f");
         cache.send(Request::LookUp {
+            teammates: Teammates::default(),
             checked: Checked::default(),
             batch,
             range,
@@ -228,6 +237,7 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     let owner = "ann".to_owned();
     let caching = caching("f");
     cache.send(Request::LookUp {
+        teammates: Teammates::default(),
         checked: Checked::default(),
         batch,
         range,
@@ -260,6 +270,7 @@ fn only_successful_results_are_cached() {
     let owner = "ann".to_owned();
     let caching_of = caching("f");
     cache.send(Request::Publish {
+        teammates: Teammates::default(),
         extent: None,
         arguments,
         outcomes,
@@ -316,6 +327,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
         let caching = caching("f");
         let task_us = 0;
         cache.send(Request::Publish {
+            teammates: Teammates::default(),
             extent: None,
             arguments,
             outcomes,
@@ -346,6 +358,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     let owner = "ann".to_owned();
     let caching = caching("f");
     cache.send(Request::LookUp {
+        teammates: Teammates::default(),
         checked: Checked::default(),
         batch,
         range,
@@ -399,6 +412,7 @@ fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
     publish(&mut cache, "bob", &[1], 1, 0);
     let reduce = |selection, limits| {
         move |responder| Request::Reduce {
+            teammates: Teammates::default(),
             owner: Some("ann".into()),
             selection,
             limits,
@@ -444,6 +458,7 @@ fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
     let caching = Caching { refresh: true, ..caching("f") };
     let pending_refresh = cache.mark_pending_refresh(&arguments, &owner, &caching);
     cache.send(Request::Publish {
+        teammates: Teammates::default(),
         extent: None,
         arguments,
         outcomes,
@@ -522,6 +537,7 @@ fn clearing_the_cache_reports_a_disk_failure() {
     publish(&mut cache, "ann", &[1], 1, 0);
     functions(&mut cache);
     let clear = |responder| Request::Reduce {
+        teammates: Teammates::default(),
         owner: Some("ann".into()),
         selection: CacheSelection::All,
         limits: CacheLimits::NONE,
@@ -546,7 +562,12 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     // Block the cache's thread, so that both requests are queued before it takes the first.
     let (gate, wait) = mpsc::channel::<()>();
     let responder = Responder::new(move |_| _ = wait.recv());
-    cache.send(Request::Statistics { owner: None, now_ms: 0, responder });
+    cache.send(Request::Statistics {
+        teammates: Teammates::default(),
+        owner: None,
+        now_ms: 0,
+        responder,
+    });
     let (told, tells) = mpsc::channel();
     let responder = || {
         let told = told.clone();
@@ -557,6 +578,7 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     let next_segment = SegmentId(0);
     let now_ms = 0;
     cache.send(Request::Reduce {
+        teammates: Teammates::default(),
         owner: None,
         selection,
         limits,
@@ -566,7 +588,13 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     });
     let owner = "ann".to_owned();
     let keys = vec![key(1)];
-    cache.send(Request::Find { owner, keys, now_ms, responder: responder() });
+    cache.send(Request::Find {
+        teammates: Teammates::default(),
+        owner,
+        keys,
+        now_ms,
+        responder: responder(),
+    });
     drop(gate);
     assert!(matches!(tells.recv().unwrap(), CacheResponse::Found(_)));
     assert_eq!(tells.recv().unwrap(), CacheResponse::Evicted(100));
@@ -584,6 +612,7 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
     }
     publish(&mut cache, "ann", &[1, 2], 1, 0);
     let count = |cache: &mut Cache| match ask(cache, |responder| Request::Statistics {
+        teammates: Teammates::default(),
         owner: None,
         now_ms: 0,
         responder,
@@ -601,6 +630,7 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
     let limits = CacheLimits::NONE;
     let next_segment = SegmentId(0);
     let clear = |responder| Request::Reduce {
+        teammates: Teammates::default(),
         owner: None,
         selection,
         limits,
@@ -620,7 +650,12 @@ fn panic_in_one_cache_request_does_not_affect_the_next() {
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 0);
     let responder = Responder::new(|_| panic!("a deliberate panic in a responder"));
-    cache.send(Request::Statistics { owner: None, now_ms: 0, responder });
+    cache.send(Request::Statistics {
+        teammates: Teammates::default(),
+        owner: None,
+        now_ms: 0,
+        responder,
+    });
     assert_eq!(look_up(&mut cache, "ann", &[1, 2], caching("f"), 0), [(0, 1)]);
 }
 

@@ -7,11 +7,13 @@
 //! | `cancel` | checks a cancellation, and says what it will do |
 //! | `collection` | lists, marks and discards the detached jobs that wait to be collected |
 //! | `explain` | puts the state of a task into sentences |
+//! | `teams` | opens and closes namespaces of the cache |
 
 mod cancel;
 mod collection;
 mod explain;
 mod owner;
+mod teams;
 
 use allhands_common::caching::CacheRequest;
 use allhands_common::id::{BatchId, JobId, TaskId, Term, WorkerId};
@@ -24,6 +26,7 @@ use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Dispatcher;
 use tokio::sync::oneshot;
 
+use super::cache_requests::Reach;
 use crate::cache::Responder;
 use crate::requester::Requester;
 use crate::shell::{Log, Shell};
@@ -57,6 +60,7 @@ impl Shell {
             AdminRequest::Inspect(selection) => {
                 AdminResponse::Inspect(self.inspect(&name, selection, |_| true))
             }
+            AdminRequest::ChangeTeam(change) => self.change_team(&name, change),
 
             // Its workers.
             AdminRequest::Drain { worker, immediately } => {
@@ -148,6 +152,7 @@ impl Shell {
             AdminRequest::ChangeTrust(_)
             | AdminRequest::Cache(_)
             | AdminRequest::CacheOfOwner { .. }
+            | AdminRequest::CacheOfMember { .. }
             | AdminRequest::TransferCache(_) => AdminResponse::NotLeader { leader: None },
             // The coordinator answers these before they reach the loop.
             AdminRequest::NodeStatus
@@ -165,6 +170,7 @@ impl Shell {
         &mut self,
         requester: &Requester,
         owner: Option<String>,
+        reach: Reach,
         request: CacheRequest,
         response: oneshot::Sender<AdminResponse>,
     ) {
@@ -172,7 +178,7 @@ impl Shell {
             Ok(owner) => {
                 let responder =
                     Responder::new(move |reply| _ = response.send(AdminResponse::Cache(reply)));
-                self.handle_cache_request(owner, request, responder);
+                self.handle_cache_request(owner, reach, request, responder);
             }
             Err(why) => _ = response.send(AdminResponse::Refused(why)),
         }
@@ -210,7 +216,7 @@ impl Shell {
         }
     }
 
-    /// `is_visible` takes the owner of a job.
+    /// `is_visible` takes the owner of a job, or a member of a team.
     fn inspect(
         &mut self,
         requester: &str,
@@ -228,6 +234,7 @@ impl Shell {
             program_of: _,
             program_output: _,
             kept_jobs,
+            teams,
         } = selection;
 
         let now = self.now();
@@ -262,6 +269,7 @@ impl Shell {
             dispensable_workers,
             programs: self.inspect_programs(requester, selection, &is_visible),
             kept_jobs: (*kept_jobs == Some(true)).then(|| self.kept_jobs(&is_visible)),
+            teams: (*teams == Some(true)).then(|| self.state.teams().with_member(&is_visible)),
             are_jobs_overdue: Some(
                 are_jobs_finished && self.state.jobs.keys().all(|job| self.state.is_overdue(*job)),
             ),

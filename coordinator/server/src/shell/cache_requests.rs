@@ -13,6 +13,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::reads::Reads;
 use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, STORED, Segment, SegmentBuilder};
+use allhands_common::teams::Members;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_scheduler::{Command, Event, OutcomeSegment};
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::proposals::Urgency;
 use crate::cache::{
-    Checked, LookupResult, Owner, Request, Responder, Rows, ServiceEvent, wall_clock_ms,
+    Checked, LookupResult, Owner, Request, Responder, Rows, ServiceEvent, Teammates, wall_clock_ms,
 };
 use crate::extent::Extent;
 use crate::shell::Shell;
@@ -45,6 +46,15 @@ pub(crate) struct FinishedTasks<'a> {
     pub(crate) extent: Option<Extent>,
     pub(crate) task_us: u32,
     pub(crate) finished_at_ms: u64,
+}
+
+/// Whose results a request about one identity covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// Only those that the identity has computed.
+    Owner,
+    /// Also those of its teammates, in the namespaces that are open to both.
+    Teams,
 }
 
 /// The results with a record that the tasks of a batch may get at once.
@@ -97,6 +107,7 @@ impl Shell {
         let arguments = Rows { segment, rows: TaskRange::new(0, tasks), first_task };
         let batch = *batch;
         let range = TaskRange::new(first_task, end);
+        let teammates = self.teammates_in(owner, &caching);
         let owner = owner.to_owned();
         let now_ms = wall_clock_ms();
         let client = client.clone();
@@ -108,6 +119,7 @@ impl Shell {
             range,
             arguments,
             owner,
+            teammates,
             caching,
             checked,
             now_ms,
@@ -161,6 +173,7 @@ impl Shell {
             batch,
             range,
             arguments,
+            teammates: self.teammates_in(&owner, &caching),
             owner,
             caching,
             checked,
@@ -173,6 +186,19 @@ impl Shell {
         let batch_state = self.state.batches.get(&batch)?;
         let caching = batch_state.spec.policy.caching.clone()?;
         Some((self.state.job_of(batch_state)?.owner.clone(), caching))
+    }
+
+    /// Whose results `owner` may use for a function with these settings, besides their own.
+    fn teammates_in(&self, owner: &str, caching: &Caching) -> Teammates {
+        let team = self.state.teams().team(owner, &caching.namespace);
+        Teammates::new(owner, team.map(|team| (caching.namespace.as_str(), team)))
+    }
+
+    /// The teammates of `owner` in all namespaces, as far as a request reaches them.
+    fn all_teammates(&self, owner: Option<&str>, reach: Reach) -> Teammates {
+        let (Some(owner), Reach::Teams) = (owner, reach) else { return Teammates::default() };
+        let teams = self.state.teams().iter().filter(|(_, team)| team.contains(owner));
+        Teammates::new(owner, teams.map(|(namespace, team)| (namespace.as_str(), team)))
     }
 
     pub(crate) fn handle_cache_response(&mut self, response: ServiceEvent) {
@@ -268,6 +294,7 @@ impl Shell {
             extent,
             held_blobs,
             pending_refresh,
+            teammates: self.teammates_in(&owner, &caching),
             owner,
             caching,
             argument_segment,
@@ -424,22 +451,24 @@ impl Shell {
         Ok((Rows { segment, rows, first_task: task.index }, timeout_ms))
     }
 
-    /// Answers a request about the cache. A client (`owner`) sees only its own results, and an
-    /// operator sees all. Changes go through the log to all coordinators, and are answered when
-    /// they are applied.
+    /// Answers a request about the cache. It covers the results of `owner` as far as `reach` goes,
+    /// and all without an owner. Changes go through the log to all coordinators, and are answered
+    /// when they are applied.
     pub(crate) fn handle_cache_request(
         &mut self,
         owner: Option<String>,
+        reach: Reach,
         request: CacheRequest,
         responder: Responder,
     ) {
         let now_ms = wall_clock_ms();
+        let teammates = self.all_teammates(owner.as_deref(), reach);
         match (request, owner) {
             (CacheRequest::Functions, owner) => {
-                self.cache.send(Request::Statistics { owner, now_ms, responder });
+                self.cache.send(Request::Statistics { owner, teammates, now_ms, responder });
             }
             (CacheRequest::Find(keys), Some(owner)) => {
-                self.cache.send(Request::Find { owner, keys, now_ms, responder });
+                self.cache.send(Request::Find { owner, teammates, keys, now_ms, responder });
             }
             (CacheRequest::Find(_), None) => responder.respond(CacheResponse::Found(Vec::new())),
             (CacheRequest::Reduce { mut selection, limits }, owner) => {
@@ -448,11 +477,13 @@ impl Shell {
                 }
                 let request_id = self.next_cache_request_id();
                 self.cache.pending_reductions.insert(request_id, responder);
-                self.propose_for_cache(Command::ReduceCache {
-                    owner,
-                    selection,
-                    limits,
-                    request_id,
+
+                let is_open = selection.namespace().is_some_and(|name| teammates.share(name));
+                self.propose_for_cache(match owner {
+                    Some(member) if is_open => {
+                        Command::ReduceTeamCache { member, selection, limits, request_id }
+                    }
+                    owner => Command::ReduceCache { owner, selection, limits, request_id },
                 });
             }
         }
@@ -469,6 +500,7 @@ impl Shell {
     pub(crate) fn reduce_cache(
         &mut self,
         owner: Option<String>,
+        team: &Members,
         selection: CacheSelection,
         limits: CacheLimits,
         request_id: u64,
@@ -476,7 +508,9 @@ impl Shell {
     ) {
         let now_ms = wall_clock_ms();
         let responder = self.cache.pending_reductions.remove(&request_id);
+        let team = selection.namespace().filter(|_| !team.is_empty()).map(|name| (name, team));
         self.cache.send(Request::Reduce {
+            teammates: Teammates::new(owner.as_deref().unwrap_or_default(), team),
             owner,
             selection,
             limits,

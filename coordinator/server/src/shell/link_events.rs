@@ -13,6 +13,7 @@ use allhands_scheduler::{Command, Event};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
+use super::cache_requests::Reach;
 use super::proposals::Urgency;
 use super::{LinkEvent, Shell};
 use crate::cache::{Request, Responder};
@@ -103,10 +104,13 @@ impl Shell {
         match (requester, request) {
             // The loop must not wait for the cache or the log, so these are answered later.
             (requester, AdminRequest::Cache(request)) if is_leader => {
-                self.respond_about_cache(&requester, None, request, response);
+                self.respond_about_cache(&requester, None, Reach::Teams, request, response);
             }
             (requester, AdminRequest::CacheOfOwner { owner, request }) if is_leader => {
-                self.respond_about_cache(&requester, Some(owner), request, response);
+                self.respond_about_cache(&requester, Some(owner), Reach::Owner, request, response);
+            }
+            (requester, AdminRequest::CacheOfMember { member, request }) if is_leader => {
+                self.respond_about_cache(&requester, Some(member), Reach::Teams, request, response);
             }
             (requester, AdminRequest::TransferCache(request)) if is_leader => {
                 self.serve_cache_transfer(&requester, request, response);
@@ -185,7 +189,7 @@ impl Shell {
                 let responder = Responder::new(move |response| {
                     _ = outgoing.send(ToClient::CacheResponse { request, response });
                 });
-                self.handle_cache_request(Some(owner), query, responder);
+                self.handle_cache_request(Some(owner), Reach::Teams, query, responder);
             }
 
             message => {

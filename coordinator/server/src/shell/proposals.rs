@@ -251,6 +251,8 @@ fn size_without_payload(command: &Command) -> usize {
         | Command::StopProgram { .. }
         | Command::CollectJob { .. }
         | Command::Reject { .. }
+        | Command::ChangeTeam(_)
+        | Command::ReduceTeamCache { .. }
         | Command::JoinWorker { .. } => codec::encoded_bytes(command).unwrap_or(usize::MAX / 2),
     }
 }

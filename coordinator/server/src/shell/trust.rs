@@ -185,7 +185,7 @@ impl Shell {
 
     /// The certificate names of all connected clients and workers. The list covers the whole
     /// cluster, because every node connects to all coordinators.
-    fn connected_identities(&self) -> SortedMap<&String, Role> {
+    pub(super) fn connected_identities(&self) -> SortedMap<&String, Role> {
         let workers = self.links.workers.values().map(|link| (&link.node_name, Role::Worker));
         workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
     }

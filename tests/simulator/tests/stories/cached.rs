@@ -15,6 +15,7 @@ use crate::support::*;
 
 mod named_runs;
 mod reservations;
+mod teams;
 
 fn cached() -> Policy {
     let caching = Caching {

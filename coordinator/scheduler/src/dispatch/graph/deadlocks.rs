@@ -97,6 +97,19 @@ impl Dispatcher {
         stuck: &Deadlock,
         out: &mut Vec<Action>,
     ) -> bool {
+        // Otherwise the task of another identity might fail for a deadlock that is not its own.
+        let stuck_tasks = stuck.stuck_waits.iter().filter(|(_, left)| **left > 0);
+        let of_teams: Vec<TaskId> = stuck_tasks
+            .map(|(task, _)| *task)
+            .filter(|task| self.single_flight.waits_for_teammate(state, *task))
+            .collect();
+        if !of_teams.is_empty() {
+            for task in of_teams {
+                self.task_handler(state).compute_independently(task);
+            }
+            return true;
+        }
+
         let mut needed = stuck
             .attempts
             .iter()
@@ -121,7 +134,7 @@ impl Dispatcher {
             if able.is_empty() {
                 let Some((name, count)) = lacking else { continue };
                 let need = format!("{count} {name}");
-                let holders = self.wait_search(state).describe_holders(name, stuck);
+                let holders = self.wait_search(state).describe_holders(name, stuck, task.batch);
                 let cause = Cause::ResourceDeadlock { need, holders };
                 self.task_handler(state).fail_pending(
                     task.batch,
@@ -225,8 +238,9 @@ impl WaitSearch<'_> {
         needed
     }
 
-    /// Lists the stuck tasks that hold a resource, for an error message.
-    fn describe_holders(&self, name: &str, stuck: &Deadlock) -> String {
+    /// Lists the stuck tasks that hold a resource, for an error message to the batch `reader`.
+    /// Those of other identities are only counted.
+    fn describe_holders(&self, name: &str, stuck: &Deadlock, reader: BatchId) -> String {
         let has = |id: &&AttemptId| {
             let need = self
                 .attempts
@@ -234,7 +248,12 @@ impl WaitSearch<'_> {
                 .and_then(|attempt| attempt.required_resources.custom.get(name));
             need.is_some_and(|count| *count > 0)
         };
-        let holders: Vec<&AttemptId> = stuck.attempts.iter().filter(has).collect();
+        let is_foreign = |id: &&AttemptId| {
+            self.attempts.get(id).is_some_and(|it| self.state.have_other_owners(reader, it.batch))
+        };
+        let (foreign, holders): (Vec<&AttemptId>, Vec<&AttemptId>) =
+            stuck.attempts.iter().filter(has).partition(is_foreign);
+
         let more = holders.len().saturating_sub(HOLDERS_IN_ERROR_MAX);
         let named = holders.into_iter().take(HOLDERS_IN_ERROR_MAX).filter_map(|id| {
             let task = self.attempts.blocked_tasks(*id).next()?;
@@ -250,6 +269,9 @@ impl WaitSearch<'_> {
         let mut named: Vec<String> = named.collect();
         if more > 0 {
             named.push(format!("{more} more"));
+        }
+        if !foreign.is_empty() {
+            named.push(format!("{} task(s) of other users", foreign.len()));
         }
         named.join(", ")
     }

@@ -12,12 +12,14 @@ use core::time::Duration;
 use allhands_common::caching::CacheKey;
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::options::CacheStep;
+use allhands_common::teams::Members;
 use allhands_common::time::Instant;
 
 use super::{Computation, SingleFlight, parent_of};
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::TaskHandler;
 use crate::dispatch::timers::Timers;
+use crate::state::Job;
 use crate::{Action, State};
 
 /// How often reservations are checked for callers that have ended.
@@ -54,6 +56,19 @@ impl Caller {
         let Some(task) = self.task else { return !state.jobs.contains_key(&self.job) };
         let batch = state.batches.get(&task.batch);
         batch.is_none_or(|batch| batch.stop_reason().is_some() || batch.has_ended(task.index))
+    }
+}
+
+impl Reservations {
+    /// Ends the reservations that one of `identities` holds or waits for. Returns the steps that
+    /// have waited.
+    pub(super) fn end_those_of(&mut self, state: &State, identities: &Members) -> Vec<TaskId> {
+        let is_theirs = |job: Option<&Job>| job.is_some_and(|job| identities.contains(&job.owner));
+        let ended = self.by_key.extract_if(.., |_, one| {
+            is_theirs(state.jobs.get(&one.caller.job))
+                || one.waiting_steps.iter().any(|step| is_theirs(state.job_by_batch(&step.batch)))
+        });
+        ended.flat_map(|(_, one)| one.waiting_steps).collect()
     }
 }
 

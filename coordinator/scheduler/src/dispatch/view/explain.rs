@@ -76,6 +76,8 @@ pub enum Explanation {
     AwaitsCache,
     /// Another task with the same cache key computes its result.
     SharesComputation { computing_task: TaskId },
+    /// A task of another identity computes its result. That task's id would give access to it.
+    AwaitsTeammate,
     /// A new leader is waiting for the workers to report which tasks they are running.
     Resuming {
         /// The number of workers that have not registered yet.
@@ -258,6 +260,9 @@ impl Dispatcher {
         }
         if active.awaiting_cache.contains(task.index) {
             return Some(match self.single_flight.computing_task_for(task) {
+                Some(_) if self.single_flight.waits_for_teammate(state, task) => {
+                    Explanation::AwaitsTeammate
+                }
                 Some(computing_task) => Explanation::SharesComputation { computing_task },
                 None => Explanation::AwaitsCache,
             });

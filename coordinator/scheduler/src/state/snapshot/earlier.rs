@@ -42,9 +42,9 @@ fn without_saves(body: &[u8]) -> Result<State, DecodeError> {
     without_collections(&[body, &[0]].concat())
 }
 
-/// It lacks two maps and a job's id, each of which is one zero byte.
+/// It lacks three maps and a job's id, each of which is one zero byte.
 fn without_collections(body: &[u8]) -> Result<State, DecodeError> {
-    super::decode_current(&[body, &[0, 0, 0]].concat())
+    super::decode_current(&[body, &[0; 4]].concat())
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use crate::cache::entry::{self, Outcome, ResultHeader, hour_of};
 use crate::cache::large_results::PendingResult;
 use crate::cache::outcomes::HitsBuilder;
 use crate::cache::table::Reader;
-use crate::cache::{Checked, Owner, Responder, Rows, ServiceEvent, is_young_enough};
+use crate::cache::{Checked, Owner, Responder, Rows, ServiceEvent, Teammates, is_young_enough};
 
 /// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they
 /// are in the log.
@@ -33,6 +33,7 @@ pub(super) struct Query<'a> {
     /// The tasks' keys are stored beside their arguments.
     pub(super) arguments: &'a [Rows],
     pub(super) owner: &'a str,
+    pub(super) teammates: &'a Teammates,
     pub(super) caching: &'a Caching,
     pub(super) checked: &'a Checked,
     pub(super) now_ms: u64,
@@ -82,6 +83,7 @@ impl Service {
     pub(super) fn serve_find(
         &mut self,
         owner: &str,
+        teammates: &Teammates,
         keys: &[CacheKey],
         now_ms: u64,
         responder: Responder,
@@ -92,7 +94,7 @@ impl Service {
         let pending = self.large_results.pending();
 
         let describe = |key| {
-            let key = key_owner.table_key(key);
+            let key = self.key_of_newest(reader.as_ref(), teammates, key_owner.table_key(key));
             let mut buffer = Vec::new();
             let (head, outcome) = self.find(reader.as_ref(), &pending, &key, &mut buffer)?;
             let blobs = outcome.blobs().unwrap_or_default();
@@ -115,7 +117,7 @@ impl Service {
         query: Query<'_>,
         allow_blobs: bool,
     ) -> (Vec<Option<CacheKey>>, HitsBuilder) {
-        let Query { range, arguments, owner, caching, checked, now_ms, .. } = query;
+        let Query { range, arguments, owner, teammates, caching, checked, now_ms, .. } = query;
         let id = self.register_function(owner, caching);
         let table = self.table();
         let reader = table.as_ref().and_then(|table| table.read().ok());
@@ -139,6 +141,7 @@ impl Service {
                 *slot = Some(key);
             }
 
+            let key = self.key_of_newest(reader.as_ref(), teammates, key);
             let result = self.find(reader.as_ref(), &pending, &key, &mut buffer);
             let result = result
                 .filter(|(head, _)| !caching.refresh && is_young_enough(caching, head, now_ms));

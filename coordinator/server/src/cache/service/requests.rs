@@ -11,20 +11,30 @@ use allhands_common::chain::chain;
 use allhands_common::id::SegmentId;
 
 use super::lookups::Query;
-use super::{Publication, Service};
+use super::{Publication, Service, is_covered};
 use crate::cache::refresh::PendingRefresh;
-use crate::cache::{Request, statistics};
+use crate::cache::{Request, Teammates, statistics};
 
 impl Service {
     pub(super) fn handle(&mut self, request: Request) {
         match request {
-            Request::LookUp { batch, range, arguments, owner, caching, checked, now_ms } => {
+            Request::LookUp {
+                batch,
+                range,
+                arguments,
+                owner,
+                teammates,
+                caching,
+                checked,
+                now_ms,
+            } => {
                 let arguments = arguments.as_slice();
                 let query = Query {
                     batch,
                     range,
                     arguments,
                     owner: &owner,
+                    teammates: &teammates,
                     caching: &caching,
                     checked: &checked,
                     now_ms,
@@ -36,6 +46,7 @@ impl Service {
                 range,
                 arguments,
                 owner,
+                teammates,
                 caching,
                 checked,
                 now_ms,
@@ -48,17 +59,18 @@ impl Service {
                     range,
                     arguments,
                     owner: &owner,
+                    teammates: &teammates,
                     caching: &caching,
                     checked: &checked,
                     now_ms,
                 };
                 self.serve_peek(query, &client, &all_hits);
             }
-            Request::Find { owner, keys, now_ms, responder } => {
-                self.serve_find(&owner, &keys, now_ms, responder);
+            Request::Find { owner, teammates, keys, now_ms, responder } => {
+                self.serve_find(&owner, &teammates, &keys, now_ms, responder);
             }
-            Request::Statistics { owner, now_ms, responder } => {
-                responder.respond(self.read_statistics(owner.as_deref(), now_ms));
+            Request::Statistics { owner, teammates, now_ms, responder } => {
+                responder.respond(self.read_statistics(owner.as_deref(), &teammates, now_ms));
             }
             Request::ListNeededBlobs => self.report_needed_blobs(),
 
@@ -69,6 +81,7 @@ impl Service {
                 held_blobs,
                 pending_refresh,
                 owner,
+                teammates,
                 caching,
                 argument_segment,
                 at_ms,
@@ -79,23 +92,33 @@ impl Service {
                     outcomes: &outcomes,
                     extent: extent.as_ref(),
                     held_blobs: &held_blobs,
+                    teammates: &teammates,
                     argument_segment,
                     at_ms,
                     task_us,
                 };
                 self.serve_publish(publication, pending_refresh, &owner, &caching);
             }
-            Request::Invalidate { keys, argument_segment, pending_refresh } => {
-                self.invalidate(keys, argument_segment);
+            Request::Invalidate { keys, teammates, argument_segment, pending_refresh } => {
+                self.invalidate(keys, &teammates, argument_segment);
                 self.pending_refresh.extend(pending_refresh);
             }
-            Request::Reduce { owner, selection, limits, now_ms, next_segment, responder } => {
+            Request::Reduce {
+                owner,
+                teammates,
+                selection,
+                limits,
+                now_ms,
+                next_segment,
+                responder,
+            } => {
                 // An earlier call may still run, and would bring the removed result back.
                 if let CacheSelection::Call { key, .. } = &selection {
-                    self.stale_calls.invalidate_before(*key, next_segment);
+                    self.mark_stale(&teammates, *key, next_segment);
                 }
 
-                let removed = self.reduce_to_limits(owner.as_deref(), &selection, limits, now_ms);
+                let removed =
+                    self.reduce_to_limits(owner.as_deref(), &teammates, &selection, limits, now_ms);
                 if let Some(responder) = responder {
                     let failed = |cause| CacheResponse::Failed { cause };
                     responder.respond(removed.map_or_else(failed, CacheResponse::Evicted));
@@ -120,8 +143,13 @@ impl Service {
         }
     }
 
-    /// The statistics of the functions of `owner`, or of all functions.
-    fn read_statistics(&mut self, owner: Option<&str>, now_ms: u64) -> CacheResponse {
+    /// The statistics of the functions of `owner` and `teammates`, or of all functions.
+    fn read_statistics(
+        &mut self,
+        owner: Option<&str>,
+        teammates: &Teammates,
+        now_ms: u64,
+    ) -> CacheResponse {
         // A resumed named run requests statistics before its first call, and they must include the
         // results left in spools.
         self.recover_spools(None);
@@ -129,8 +157,7 @@ impl Service {
 
         let table = self.try_table();
         let functions = table.and_then(|table| table.functions().map_err(|error| chain(&error)));
-        let is_theirs =
-            |function: &CachedFunction| owner.is_none_or(|owner| owner == function.owner);
+        let is_theirs = |function: &CachedFunction| is_covered(function, owner, teammates);
         match functions {
             Ok(all) => statistics::summarize(all.into_values().filter(is_theirs), now_ms),
             Err(cause) => CacheResponse::Failed { cause },
@@ -166,11 +193,17 @@ impl Service {
 
     /// Removes the results that calls with their arguments in `argument_segment` would have
     /// replaced.
-    fn invalidate(&mut self, keys: Vec<CacheKey>, argument_segment: SegmentId) {
+    fn invalidate(
+        &mut self,
+        keys: Vec<CacheKey>,
+        teammates: &Teammates,
+        argument_segment: SegmentId,
+    ) {
         for key in keys {
             // The result of a later call stays.
-            if !self.stale_calls.is_stale(&key, argument_segment) {
-                self.stale_calls.invalidate_before(key, argument_segment);
+            if !self.is_stale(teammates, key, argument_segment) {
+                self.mark_stale(teammates, key, argument_segment);
+                self.supersede_teammates(teammates, key);
                 self.buffer_result(key, None);
             }
         }
@@ -184,7 +217,8 @@ impl Service {
         if has_missed_entries {
             self.save_catch_up_cursor(Some(Bound::Unbounded));
             // `reduce_to_limits` logs its own errors.
-            _ = self.reduce_to_limits(None, &CacheSelection::All, CacheLimits::NONE, 0);
+            let teammates = Teammates::default();
+            _ = self.reduce_to_limits(None, &teammates, &CacheSelection::All, CacheLimits::NONE, 0);
         }
 
         self.report_catch_up_cursor();

@@ -18,6 +18,7 @@ fn publish_logged(dir: &Path) {
     }
     let outcomes = rows(&mut builder);
     cache.send(Request::Publish {
+        teammates: Teammates::default(),
         arguments: arguments(&ALL),
         extent: Some(write_log_file(dir, 7, outcomes.segment.bytes())),
         outcomes,

@@ -12,7 +12,7 @@ use crate::shell::proposals::Urgency;
 /// So many fit into a response.
 const KEPT_JOBS_MAX: usize = 10_000;
 
-const OLD_COORDINATOR: &str =
+pub(super) const OLD_COORDINATOR: &str =
     "some coordinator has a release up to 0.1.5: upgrade and start all coordinators";
 
 impl Shell {
@@ -64,7 +64,7 @@ impl Shell {
         let Some(driver) = driver.filter(|_| !state.is_collected(job)) else {
             return AdminResponse::Done(String::new());
         };
-        self.propose_for_job(Command::CollectJob { job, arrived: vec![(driver.batch, 1)] })
+        self.propose_until_applied(Command::CollectJob { job, arrived: vec![(driver.batch, 1)] })
     }
 
     pub(super) fn discard_job(&mut self, id: JobId) -> AdminResponse {
@@ -77,13 +77,13 @@ impl Shell {
         } else if !self.state.features().collections {
             OLD_COORDINATOR.into()
         } else {
-            return self.propose_for_job(Command::DiscardJob { job: id });
+            return self.propose_until_applied(Command::DiscardJob { job: id });
         };
         AdminResponse::Refused(format!("cannot discard job {id}, since {obstacle}"))
     }
 
     /// The requester asks again until the command has had its effect.
-    fn propose_for_job(&mut self, command: Command) -> AdminResponse {
+    pub(super) fn propose_until_applied(&mut self, command: Command) -> AdminResponse {
         _ = self.proposals.push(self.now(), command, Urgency::Awaited);
         AdminResponse::InProgress("the coordinators do not commit the change".into())
     }

@@ -72,6 +72,11 @@ fn format_explanation(
             "the task shares the result of the identical call {computing_task}: see `allhands \
              explain {computing_task}`"
         )],
+        Explanation::AwaitsTeammate => vec![
+            "the task waits for the result of an identical call that another member of its cache \
+             namespace has made. If that call fails, the task runs itself"
+                .into(),
+        ],
 
         // It waits for the coordinators.
         Explanation::AwaitsCommit => {

@@ -35,6 +35,7 @@ impl Shell {
                     program_of: _,
                     program_output: _,
                     kept_jobs: _,
+                    teams: _,
                 },
             ) => {
                 let response = self.inspect(&owner, selection, |of_job| of_job == owner);
@@ -85,6 +86,7 @@ impl Shell {
             // A leader passes these to the cache.
             AdminRequest::Cache(_)
             | AdminRequest::CacheOfOwner { .. }
+            | AdminRequest::CacheOfMember { .. }
             | AdminRequest::TransferCache(_) => {
                 return self.not_leader_response();
             }
@@ -99,6 +101,7 @@ impl Shell {
             | AdminRequest::Blobs
             | AdminRequest::ReportDriver(_)
             | AdminRequest::ChangeTrust(_)
+            | AdminRequest::ChangeTeam(_)
             | AdminRequest::Tokens
             | AdminRequest::Identities
             | AdminRequest::Members

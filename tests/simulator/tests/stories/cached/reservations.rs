@@ -49,7 +49,7 @@ impl Callers {
     }
 }
 
-fn echoed(actions: &[Action]) -> Vec<(TaskId, bool)> {
+pub(super) fn echoed(actions: &[Action]) -> Vec<(TaskId, bool)> {
     let echoes = actions.iter().filter_map(|action| match action {
         Action::FinishWithArgument { task, is_cached } => Some((*task, *is_cached)),
         _ => None,
