@@ -364,8 +364,8 @@ async fn send_to_cache(
     }
 }
 
-/// Tells the user if `selection` also has results of owners that a clearing does not cover. An admin
-/// sees those of everybody, and others those of their teammates.
+/// Tells the user if `selection` also has results of owners that a clearing does not cover. An
+/// admin sees those of everybody, and others those of their teammates.
 async fn mention_other_owners(
     client: &AdminClient,
     is_covered: impl Fn(&str) -> bool,

@@ -60,6 +60,9 @@ impl Memory {
 
     /// Reads and stores results only in this namespace. The default is the namespace in the
     /// function's `#[task(cache)]`.
+    ///
+    /// If an admin has opened the namespace to your identity, the results of its other members
+    /// count as yours: they are used, found, listed and removed.
     pub fn namespace(mut self, name: impl Into<String>) -> Self {
         self.namespace = Some(name.into());
         self
@@ -152,7 +155,7 @@ impl Memory {
     }
 
     /// Removes the selected results, and returns their number. This includes results from other
-    /// programs with the same identity.
+    /// programs with the same identity, and those of your team if `which` names an open namespace.
     ///
     /// Calls that are running during the removal still return their results, but those results are
     /// not cached.

@@ -614,7 +614,8 @@ class Memory:
         At 20 or more, each lookup is logged to the logger "allhands". 2 to 19 are ignored, with a
         warning.
     namespace : str, optional
-        A name that replaces `location`, to share results between directories or machines.
+        A name that replaces `location`, to share results between directories or machines. An
+        admin can open it to a team, whose members then use and clear each other's results.
 
     Raises
     ------
@@ -786,7 +787,7 @@ class Memory:
         return self.cache(func)(*args, **kwargs)
 
     def clear(self, warn: bool = True) -> None:
-        """Remove all results of this location or namespace.
+        """Remove all results of this location or namespace, also those of a team that shares it.
 
         Parameters
         ----------

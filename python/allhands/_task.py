@@ -40,7 +40,8 @@ class Cache:
     params : str or iterable of str, optional
         The parameters that form the cache key. The default is all of them.
     namespace : str
-        Keeps these results apart from those in other namespaces.
+        Keeps these results apart from those in other namespaces. An admin can open a namespace to
+        a team, whose members then use each other's results.
     version : str or int, optional
         Stands for the function's code, with the helpers, globals and packages that it uses. Edits
         and upgrades then keep the cached results, until you change the version.

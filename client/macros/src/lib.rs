@@ -117,7 +117,7 @@ use quote::quote;
 /// | `ignore(x, y)` | these parameters are left out of the key | all count |
 /// | `version = n` | results are kept until you change this number, whatever the code is | see below |
 /// | `key = "program"` | each build of the program has its own results, also for a function in a library | see below |
-/// | `namespace = "..."` | results in other namespaces are not used | one for all |
+/// | `namespace = "..."` | results in other namespaces are not used. An admin can open a namespace to a team, which shares the results of a `version` | one for all |
 ///
 /// # When the code changes
 ///

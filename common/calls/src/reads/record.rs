@@ -141,8 +141,8 @@ pub(super) fn encode(
 
 /// Adds `HOME` to the facts of a Python call that has used a file in the home, outside `directory`.
 ///
-/// Its reads of that variable do not count. But `~/data` is another file for a teammate, whose check
-/// would find this user's file unchanged.
+/// Its reads of that variable do not count. But `~/data` is another file for a teammate, whose
+/// check would find this user's file unchanged.
 fn tie_to_home(facts: &mut Facts, directory: &Path) {
     if !PROCESS.get().is_some_and(|process| process.is_interpreter) {
         return;

@@ -58,7 +58,7 @@ impl Service {
         teammates.call_keys(key).any(|key| self.stale_calls.is_stale(&key, call))
     }
 
-    /// Keeps out the results of the calls that the owner and the teammates have made before `since`.
+    /// Keeps out the results of the calls that the owner or a teammate has made before `since`.
     pub(super) fn mark_stale(&mut self, teammates: &Teammates, key: CacheKey, since: SegmentId) {
         for key in teammates.call_keys(key) {
             self.stale_calls.invalidate_before(key, since);

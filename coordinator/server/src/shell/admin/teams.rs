@@ -19,7 +19,7 @@ impl Shell {
         }
 
         if self.state.teams().affected_by(change).is_empty() {
-            tracing::info!(admin, ?change, "the team of a cache namespace has changed");
+            tracing::info!(admin, ?change, "an admin has set the team of a cache namespace");
             return AdminResponse::Done(self.describe_team(change));
         }
 
