@@ -33,8 +33,11 @@ LIBRARY = """
 
     @task(cache=Cache(namespace="features", params=["day"]))
     def on_worker(day, user):
-        Path("out", day).write_text(ticks(day) * 1_000_000)
         return f"{ticks(day)}@{user}"
+
+    @task(cache=Cache(namespace="features", params=[]))
+    def report(user):
+        Path("out/report").write_text(user)
 
     @Memory(namespace="private", verbose=0).cache(ignore=["user"])
     def private(user):
@@ -109,13 +112,19 @@ def test_checkouts_share_the_open_namespace_without_a_version(team):
     calls = "remembered('monday', user)", "on_worker('monday', user)", "chr(array(user)[-1])"
     assert ann.print(*calls, "private(user)") == "12@ann 12@ann a ann"
     assert bob.print(*calls, "private(user)") == "12@ann 12@ann a bob"
-    assert (bob.checkout / "out/monday").read_text() == "12" * 1_000_000
 
     (bob.checkout / "ticks/monday").write_text("34")
     assert bob.print(*calls[:2]) == "34@bob 34@bob"
 
     assert bob.print("team.clear()", calls[2]) == "None b"
     assert ann.print(calls[2], "private('again')") == "b ann"
+
+
+@pytest.mark.parametrize("team", ["hidden", "shared disk"], indirect=True)
+def test_task_that_writes_a_file_runs_again_for_another_checkout(team):
+    for user in team:
+        user.print("report(user)")
+        assert (user.checkout / "out/report").read_text() == user.name
 
 
 def test_result_from_a_file_in_the_home_is_not_used_for_another_home(team):

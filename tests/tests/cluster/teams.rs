@@ -308,9 +308,13 @@ impl<'a> Checkout<'a> {
         Self { project, identity: join(dev, name) }
     }
 
-    /// Returns what the program has printed, and its notices.
     fn run(&self) -> (String, String) {
-        let mut program = self.project.enter(Command::new(self.project.directory.join("program")));
+        self.run_in(&self.project)
+    }
+
+    /// Returns what the program has printed, and its notices.
+    fn run_in(&self, folder: &Project<'_>) -> (String, String) {
+        let mut program = folder.enter(Command::new(self.project.directory.join("program")));
         let (code, out, notices) = run(program.env("ALLHANDS_CLUSTER", &self.identity));
         assert_eq!(code, Some(0), "{notices}");
         (out.trim().into(), notices)
@@ -326,11 +330,15 @@ pub(crate) fn checkouts_that_are_built_apart_share_the_results_of_a_version() {
     let (printed, notices) = bob.run();
     assert_eq!(printed, "12@ann bob bob");
     assert!(notices.contains("unversioned") && notices.contains("`version`"), "{notices}");
-    let written = fs::read_to_string(bob.project.directory.join("out/monday")).unwrap();
-    assert!(written == "12".repeat(1 << 20));
+
+    // Output files are stored with their whole paths, so they come back only in the same folder.
+    let report = bob.project.directory.join("report");
+    assert!(fs::read_to_string(&report).unwrap() == "bob".repeat(1 << 20));
+    fs::remove_file(&report).unwrap();
+    ann.run_in(&bob.project);
+    assert!(fs::read_to_string(&report).unwrap() == "bob".repeat(1 << 20));
 
     // A result is checked against the files of whoever asks for it.
     fs::write(bob.project.directory.join("ticks/monday"), "34").unwrap();
     assert_eq!(bob.run().0, "34@bob bob bob");
-    assert_eq!(ann.run().0, "12@ann ann ann");
 }

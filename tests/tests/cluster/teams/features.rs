@@ -2,13 +2,16 @@
 
 const CHECKOUT: &str = env!("CHECKOUT");
 
-/// Reads a file, and writes a large one.
 #[allhands::task(cache(namespace = "features", version = 1))]
 pub fn promised(day: &str) -> String {
     let ticks = std::fs::read_to_string(format!("ticks/{day}")).unwrap();
-    std::fs::create_dir_all("out").unwrap();
-    std::fs::write(format!("out/{day}"), ticks.repeat(1 << 20)).unwrap();
     format!("{ticks}@{CHECKOUT}")
+}
+
+/// Writes a file that is stored as a blob.
+#[allhands::task(cache(namespace = "features", version = 1))]
+pub fn report() {
+    std::fs::write("report", CHECKOUT.repeat(1 << 20)).unwrap();
 }
 
 #[allhands::task(cache(namespace = "features"))]

@@ -1,4 +1,4 @@
-//! Prints a result of each function in `features.rs`.
+//! Calls each function in `features.rs`.
 
 use allhands::prelude::*;
 
@@ -7,6 +7,8 @@ fn main() -> allhands::Result<()> {
     let promised = Parallel::new().run([features::promised::delayed("monday")])?;
     let unversioned = features::unversioned::delayed().submit()?.result()?;
     let private = features::private::delayed().submit()?.result()?;
+    features::report::delayed().submit()?.result()?;
+
     println!("{} {unversioned} {private}", promised[0]);
     Ok(())
 }
