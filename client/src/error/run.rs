@@ -205,9 +205,11 @@ impl fmt::Display for RunError {
 impl fmt::Debug for RunError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0.reason {
-            RunFailure::Task(error) => fmt::Debug::fmt(error, f),
             RunFailure::Cluster(error) => fmt::Debug::fmt(error, f),
-            _ => fmt::Display::fmt(self, f),
+            _ => {
+                fmt::Display::fmt(self, f)?;
+                self.task().map_or(Ok(()), |task| task.write_backtrace(f))
+            }
         }
     }
 }
@@ -216,7 +218,7 @@ impl std::error::Error for RunError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match &self.0.reason {
             RunFailure::Cluster(error) => error.source(),
-            _ => None,
+            _ => self.task()?.source(),
         }
     }
 }

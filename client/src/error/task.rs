@@ -17,9 +17,9 @@ const ARGUMENTS_BYTES_MAX: usize = 300;
 
 /// A task failed. The error names the task, its worker and the cause.
 ///
-/// `Debug` prints the message, and a panic's backtrace.
-#[derive(Clone, thiserror::Error)]
-#[error("{0}")]
+/// `Debug` prints the message, and a panic's backtrace. That is also the error's `source()`, so that
+/// anyhow and eyre print it.
+#[derive(Clone)]
 pub struct TaskError(Box<Inner>);
 
 #[derive(Clone)]
@@ -35,7 +35,13 @@ struct Inner {
     execution: Option<TaskId>,
     /// The task's stack trace at the moment when its timeout killed it.
     stack: Option<String>,
+    backtrace: Option<TaskBacktrace>,
 }
+
+/// The frames of a task that has panicked.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("the task's backtrace, innermost call first:\n{0}")]
+struct TaskBacktrace(String);
 
 /// Why a task has no value.
 #[derive(Debug, Clone)]
@@ -84,6 +90,12 @@ impl TaskError {
         let attempt = None;
         let tries = 0;
         let execution = None;
+        let backtrace = match &kind {
+            TaskErrorKind::Ended(Cause::Panicked { backtrace, .. }) if !backtrace.is_empty() => {
+                Some(TaskBacktrace(backtrace.clone()))
+            }
+            _ => None,
+        };
         Self(Box::new(Inner {
             index,
             function,
@@ -95,6 +107,7 @@ impl TaskError {
             tries,
             execution,
             stack: None,
+            backtrace,
         }))
     }
 
@@ -143,6 +156,19 @@ impl TaskError {
         if let TaskErrorKind::Failed(error) = &mut self.0.kind {
             error.text = Some(text);
         }
+    }
+
+    /// The frames of the panic that has ended this task, or its whole call.
+    fn backtrace(&self) -> Option<&TaskBacktrace> {
+        match &self.0.kind {
+            TaskErrorKind::Call(run) => run.task()?.backtrace(),
+            _ => self.0.backtrace.as_ref(),
+        }
+    }
+
+    /// Adds the frames of a panic to a message.
+    pub(super) fn write_backtrace(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.backtrace().map_or(Ok(()), |TaskBacktrace(frames)| write!(f, "\n{frames}"))
     }
 
     /// The execution's id, if the error is from an execution.
@@ -251,9 +277,10 @@ impl fmt::Display for TaskErrorKind {
             }
             Self::Failed(_) => f.write_str("returned an error"),
             Self::Ended(cause) => cause.fmt(f),
-            Self::Call(error) => {
-                write!(f, "the whole call failed: {}", chain(&**error))
-            }
+            Self::Call(error) => match error.cluster() {
+                Some(error) => write!(f, "the whole call failed: {}", chain(error)),
+                None => write!(f, "the whole call failed: {error}"),
+            },
             Self::Cluster(error) => write!(f, "cannot get the task's result: {}", chain(&**error)),
             Self::Overdue { waited } => write!(f, "the task has not ended within {waited:?}"),
             Self::Undecodable { message } => {
@@ -294,15 +321,22 @@ impl fmt::Display for Inner {
     }
 }
 
+impl fmt::Display for TaskError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 impl fmt::Debug for TaskError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self}")?;
-        match self.cause() {
-            Some(Cause::Panicked { backtrace, .. }) if !backtrace.is_empty() => {
-                write!(f, "\n{backtrace}")
-            }
-            _ => Ok(()),
-        }
+        self.write_backtrace(f)
+    }
+}
+
+impl std::error::Error for TaskError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.backtrace().map(|backtrace| backtrace as _)
     }
 }
 

@@ -34,6 +34,34 @@ fn error_message_shows_the_task_the_cause_the_location_and_the_number_of_attempt
 }
 
 #[test]
+fn backtrace_of_a_task_survives_each_conversion() {
+    let panicked = || {
+        task(TaskErrorKind::Ended(Cause::Panicked {
+            message: "boom".into(),
+            location: "src/main.rs:3:5".into(),
+            backtrace: "app::price_at".into(),
+        }))
+    };
+    let too_many = || {
+        let reason = RunFailure::TooManyFailures { failures: 2, first: panicked() };
+        RunError::new(reason, PartialOutcomes::default())
+    };
+
+    for text in [
+        format!("{:?}", too_many()),
+        format!("{:?}", anyhow::Error::from(panicked())),
+        format!("{:?}", anyhow::Error::from(Error::from(too_many()))),
+        format!("{:?}", anyhow::Error::from(TryError::<u8>::Run(panicked().into()))),
+        format!("{:?}", anyhow::Error::from(task(TaskErrorKind::Call(too_many().into())))),
+        format!("{:?}", eyre::Report::from(RunError::from(panicked()))),
+        format!("{:?}", crate::Failure::from(panicked())),
+    ] {
+        assert_eq!(text.matches("app::price_at").count(), 1, "{text}");
+    }
+    assert!(!anyhow::Error::from(panicked()).to_string().contains("price_at"));
+}
+
+#[test]
 fn task_error_message_omits_fields_that_are_not_set() {
     let cause = Cause::QueueTimedOut { limit_ms: 50 };
     let error = task(TaskErrorKind::Ended(cause));
