@@ -239,6 +239,7 @@ impl Dispatcher {
         self.fire_timers(now, state, out);
         if self.workers.take_slots_changed() {
             self.task_handler(state).requeue_capped();
+            self.clients.announce_slots(self.workers.slots(), out);
         }
         self.workers.forget_unused_classes(state);
         self.clients.resume_returned(&self.attempts, state, out);

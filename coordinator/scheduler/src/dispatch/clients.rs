@@ -62,6 +62,8 @@ struct ClientEntry {
     notices: CommitNotices,
     /// Rate limit for forwarding messages from tasks to this client.
     message_budget: MessageBudget,
+    /// The number of slots that the client was last told.
+    told_slots: Option<u32>,
 }
 
 /// Pending notices that tell a client how many tasks of its batches are committed. They are sent
@@ -93,6 +95,7 @@ impl ClientEntry {
     /// A client that has not attached to this leader yet.
     fn unattached(now: Instant) -> Self {
         Self {
+            told_slots: None,
             is_attached: false,
             was_attached: false,
             last_seen: now,
@@ -193,13 +196,15 @@ impl Clients {
         out.push(Action::SendAwaited { session, awaited });
     }
 
-    /// Tells clients the number of slots, for their progress displays and `n_jobs`.
-    pub(super) fn announce_slots(&self, slots: u32, out: &mut Vec<Action>) {
-        let clients = self.by_session.iter().filter(|(_, client)| client.is_attached);
-        out.extend(clients.map(|(session, _)| Action::SendToClient {
-            session: *session,
-            message: ToClient::Slots { slots },
-        }));
+    /// Tells clients the number of slots if it is news to them. They need it for their progress
+    /// displays, for `n_jobs`, and to check that the cluster is ready.
+    pub(super) fn announce_slots(&mut self, slots: u32, out: &mut Vec<Action>) {
+        for (session, client) in self.by_session.iter_mut() {
+            if client.is_attached && client.told_slots.replace(slots) != Some(slots) {
+                let message = ToClient::Slots { slots };
+                out.push(Action::SendToClient { session: *session, message });
+            }
+        }
     }
 
     /// Sends a message to a client if it is attached.
@@ -249,6 +254,10 @@ impl Clients {
         session: SessionId,
         out: &mut Vec<Action>,
     ) {
+        if let Some(client) = self.by_session.get_mut(&session) {
+            client.told_slots = Some(slots);
+        }
+
         let message = ToClient::Attached { term: self.term, batches: Vec::new(), slots };
         self.send(session, message, out);
         self.send_worker_names(state, session, out);
@@ -289,6 +298,7 @@ impl Clients {
         out: &mut Vec<Action>,
     ) {
         let Some(client) = self.by_session.get_mut(&session) else { return };
+        client.told_slots = Some(slots);
         let named: SortedMap<BatchId, u32> = client.resumed_batches.drain(..).collect();
         let owned_batch = |id: &BatchId| {
             let batch = state.batches.get(id)?;

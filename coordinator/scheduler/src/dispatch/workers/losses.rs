@@ -107,7 +107,6 @@ impl Dispatcher {
         if !connected {
             self.forget_worker(id);
         }
-        self.clients.announce_slots(self.workers.slots(), out);
     }
 
     fn forget_worker(&mut self, id: WorkerId) {
@@ -156,7 +155,6 @@ impl Dispatcher {
             .collect();
         self.attempt_handler(now, state).adopt_reported_attempts(id, &open);
         self.blob_handler().reinstate_store(id, out);
-        self.clients.announce_slots(self.workers.slots(), out);
     }
 }
 

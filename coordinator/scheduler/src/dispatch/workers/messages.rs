@@ -73,7 +73,7 @@ impl Dispatcher {
             }
             FromWorker::Measured(measurements) => {
                 for measurement in measurements.decode_known() {
-                    self.handle_measurement(now, state, id, measurement, out);
+                    self.handle_measurement(now, state, id, measurement);
                 }
             }
             FromWorker::Draining => self.on_worker_draining(now, state, id),
@@ -193,7 +193,6 @@ impl Dispatcher {
         state: &State,
         id: WorkerId,
         measurement: Measurement,
-        out: &mut Vec<Action>,
     ) {
         match measurement {
             Measurement::Starting(attempts) => {
@@ -215,7 +214,6 @@ impl Dispatcher {
             Measurement::Notice => self.workers.update(id, |worker| worker.has_notice = true),
             Measurement::Slots(slots) => {
                 self.workers.update_capabilities(id, |worker| worker.capacity.cpus = slots.max(1));
-                self.clients.announce_slots(self.workers.slots(), out);
             }
             Measurement::MemoryNeeds(needs) => {
                 self.record_memory_needs(now, id, &needs);

@@ -62,7 +62,6 @@ impl Dispatcher {
                 self.finish_resume(now, state, out);
             }
         }
-        self.clients.announce_slots(self.workers.slots(), out);
     }
 
     /// Declares a worker lost if it has been silent too long. `at` is when this check was due.
