@@ -5,7 +5,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::time::Duration;
 
 const THREAD_NAME: &str = "allhands-done";
 
@@ -49,12 +50,14 @@ fn enqueue(callback: Callback) {
     }
 }
 
-/// Waits until the callbacks that are scheduled have run, unless this is one of them.
-pub(crate) fn wait_for_scheduled() {
+/// Waits until the callbacks that are scheduled have run, unless this is one of them. Returns
+/// `false` if they have not within `timeout`.
+pub(crate) fn wait_for_scheduled(timeout: Duration) -> bool {
     let is_callback = std::thread::current().name() == Some(THREAD_NAME);
     if !is_callback && !std::thread::panicking() && LazyLock::get(&CALLBACK_QUEUE).is_some() {
         let (done, is_done) = channel::<()>();
         enqueue(Box::new(move || drop(done)));
-        _ = is_done.recv();
+        return is_done.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout);
     }
+    true
 }

@@ -1,15 +1,19 @@
 //! The handle on a cluster. All clones of a handle share one session.
 //!
-//! Calls that name no cluster use the one from the environment ([`Cluster::from_env`]):
+//! Calls that name no cluster use the program's choice ([`Cluster::set_default`]), or else the one
+//! from the environment ([`Cluster::from_env`]):
 //!
 //! | variable | value |
 //! |---|---|
 //! | `ALLHANDS_CLUSTER` | addresses of all coordinators, `host:port,host:port,...`, or `exec:` and a command that prints them; or the directory that `allhands dev --dir DIR` or `allhands init DIR` wrote, which has them in its file `cluster`; unset: an embedded cluster |
 //! | `ALLHANDS_IDENTITY` | the directory of the client's identity; unset: `client` in the directory that `ALLHANDS_CLUSTER` names |
 
+mod default;
 mod embedded;
 mod remote;
 
+pub(crate) use default::DefaultCluster;
+pub use default::TestCluster;
 pub use embedded::EmbeddedBuilder;
 pub use remote::RemoteBuilder;
 
@@ -25,7 +29,7 @@ use allhands_common::id::ClusterId;
 use allhands_common::net::host_port::ADDRESSES_FILE;
 use allhands_common::net::host_port::{self, HostPort};
 use allhands_common::wire::note::Note;
-use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_os::sync::MutexGuard;
 use allhands_protocol::JobKind;
 use allhands_session::Session;
 use allhands_session::blobs::SessionBlobs;
@@ -33,7 +37,7 @@ use allhands_session::ending;
 use allhands_session::thread::{
     self, ClusterLocation, JobSpec, RunningSession, SessionTimeouts, start,
 };
-use allhands_variables::{ALLHANDS_CLUSTER, ALLHANDS_IDENTITY};
+use allhands_variables::ALLHANDS_IDENTITY;
 
 use crate::callbacks;
 use crate::error::{Error, ErrorKind, Result, job_request_error};
@@ -42,11 +46,8 @@ use crate::error::{Error, ErrorKind, Result, job_request_error};
 /// a cluster that is just starting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The process's default cluster.
-static DEFAULT_CLUSTER: Mutex<Option<Cluster>> = Mutex::new(None);
-
 pub(crate) fn default_cluster() -> MutexGuard<'static, Option<Cluster>> {
-    DEFAULT_CLUSTER.lock()
+    DefaultCluster::current().lock()
 }
 
 /// Waits for the calls that the program has submitted, and then ends the session with the default
@@ -57,25 +58,29 @@ pub(crate) fn default_cluster() -> MutexGuard<'static, Option<Cluster>> {
 /// failure is printed, and the program exits with status 1.
 ///
 /// An embedded cluster stops its executors and removes its files. A real cluster forgets this
-/// process and its data. A later call starts a new session.
+/// process and its data. A later call starts a new session, or fails if the program has
+/// [chosen](Cluster::set_default) its default.
 ///
-/// [`#[allhands::main]`](macro@crate::main) calls this when `main` returns. A program that uses
-/// [`init`](crate::init()) must call it last. Otherwise unfinished calls are cancelled, a real
-/// cluster keeps the program's data until its lease of 15 s expires, and the files of an embedded
-/// cluster are removed only after the process has exited.
+/// [`#[allhands::main]`](macro@crate::main) calls this when `main` returns. `process::exit` does the
+/// same, and so does the end of a program that uses [`init`](crate::init()).
 pub fn shutdown() {
+    wait_for_calls(Duration::MAX);
+    ending::end_lingering();
+    disconnect();
+}
+
+/// Waits for the submitted calls and their callbacks. Returns `false` if one callback takes longer
+/// than `callback_timeout`.
+pub(crate) fn wait_for_calls(callback_timeout: Duration) -> bool {
     // A callback may submit further calls.
     loop {
         let ended_before = callbacks::ended_count();
         ending::wait_for_calls(true);
-        callbacks::wait_for_scheduled();
+        let have_returned = callbacks::wait_for_scheduled(callback_timeout);
         if callbacks::ended_count() == ended_before {
-            break;
+            return have_returned;
         }
     }
-
-    ending::end_lingering();
-    disconnect();
 }
 
 /// Ends the session with the default cluster, which cancels its unfinished calls.
@@ -153,8 +158,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the process's default cluster: the one that the environment names, or an embedded
-    /// one.
+    /// Returns the process's default cluster: the one that the program has
+    /// [chosen](Self::set_default), else the one that the environment names, else an embedded one.
     ///
     /// The first call starts or joins the cluster. The session then stays open until [`shutdown`].
     ///
@@ -172,13 +177,39 @@ impl Cluster {
 
     /// Like [`from_env`](Self::from_env). A new session with a real cluster gets `lease`.
     pub(crate) fn from_env_with_lease(lease: Option<Duration>) -> Result<Self> {
-        let mut shared = default_cluster();
-        if let Some(cluster) = shared.as_ref().filter(|cluster| !cluster.session().has_ended()) {
-            return Ok(cluster.clone());
-        }
-        let cluster = Self::from_variables(std::env::var_os(ALLHANDS_CLUSTER), None, lease)?;
-        *shared = Some(cluster.clone());
-        Ok(cluster)
+        DefaultCluster::current().get(lease)
+    }
+
+    /// Makes this the cluster of all calls, loops and arrays that name none, whatever the
+    /// environment says. Calls that were made before stay where they are.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// Cluster::connect("c1:7100,c2:7100,c3:7100", "/etc/allhands/client")?.set_default();
+    /// let total: u64 = (0..1_000u64).into_dist_iter().map(|n| n * n).sum()?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// No other cluster ever takes its place. After [`shutdown`], calls fail until the program
+    /// chooses again.
+    pub fn set_default(&self) {
+        DefaultCluster::current().choose(Some(self.clone()));
+    }
+
+    /// Whether the cluster runs inside this process, as it does if `ALLHANDS_CLUSTER` is not set.
+    pub fn is_embedded(&self) -> bool {
+        self.blobs().data_plane().is_none()
+    }
+
+    /// Checks that a leader answers now and has slots, and returns their number. Slots count also
+    /// while they are busy.
+    ///
+    /// It waits up to `timeout` for both, so a few seconds outlast the election of a new leader.
+    ///
+    /// # Errors
+    /// No leader has answered in time, no worker accepts tasks, or the session has ended.
+    pub fn check(&self, timeout: Duration) -> Result<u32> {
+        Ok(self.session().check_ready(timeout)?)
     }
 
     /// Opens a session with what a value of `ALLHANDS_CLUSTER` names. `identity` takes precedence
@@ -256,11 +287,16 @@ impl Cluster {
         thread::session_with(id).map(Self)
     }
 
+    /// All sessions of this process.
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        thread::running_sessions().into_iter().map(Self)
+    }
+
     pub(crate) fn by_source(source: &Arc<dyn OutcomeSource>) -> Option<Self> {
         thread::session_of(source).map(Self)
     }
 
-    /// The cluster's number of slots, as last reported.
+    /// The cluster's number of slots, as last reported. [`check`](Self::check) asks anew.
     pub fn slots(&self) -> u32 {
         self.0.session.slots()
     }

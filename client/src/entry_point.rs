@@ -3,21 +3,29 @@
 
 use std::fmt::Debug;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
 use allhands_common::wire::report::Exit;
 use allhands_executor as executor;
 use allhands_executor::program::{Callable, Program};
-use allhands_session::ending;
+use allhands_session::notice::notice;
 use allhands_session::plan::exit_with;
+use allhands_session::{abrupt_end, ending, run_logs};
 
+use crate::cluster::{self, TestCluster};
 use crate::env_settings;
 use crate::function::entry::Entry;
 use crate::init_check;
+use crate::job;
 use crate::parallel::batch_context::forget_context;
 use crate::payload::clear_decoded;
 use crate::statics;
+
+/// How long `process::exit` waits for one callback. That may need a lock of the exiting thread, or
+/// have called `exit` too, and then never returns.
+const EXIT_CALLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lets an executor find this program's functions by name.
 #[derive(Debug)]
@@ -50,9 +58,24 @@ pub fn init() {
     enter_if_executor();
     allhands_session::libraries::record_loaded();
     ending::expect_end();
+    abrupt_end::finish_with(finish_before_exit);
     env_settings::at_startup();
     init_check::mark_initialized(|| std::env::args_os().skip(1).collect());
     allhands_calls::observed_program::start(None);
+}
+
+/// Does what `process::exit` has kept the destructors in `main` from doing.
+fn finish_before_exit(waits_for_calls: bool) {
+    job::hand_over_all();
+
+    if waits_for_calls && !cluster::wait_for_calls(EXIT_CALLBACK_TIMEOUT) {
+        notice(format_args!(
+            "the program exits, although a callback of `on_done` has not returned within \
+             {EXIT_CALLBACK_TIMEOUT:?}: release the locks that it needs before `process::exit`, \
+             or return from `main`"
+        ));
+        ending::fail("a callback had not returned when the program exited");
+    }
 }
 
 /// Calls [`init`], and returns a guard for the rest of `main`. The user has written `crates`.
@@ -127,10 +150,12 @@ pub trait Unknown {
 impl<T> Unknown for &Returned<'_, T> {}
 
 /// Like [`init`], for the test `path`. Executors are started with arguments that run only that
-/// test.
-pub fn enter_test(path: &str) {
+/// test. The test has a default cluster of its own while it keeps the result.
+pub fn enter_test(path: &str, is_from_env: bool) -> TestCluster {
     enter_if_executor();
     init_check::mark_initialized(|| init_check::test_arguments(path));
+    run_logs::make_temporary();
+    TestCluster::enter(is_from_env)
 }
 
 #[cfg(test)]

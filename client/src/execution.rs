@@ -42,6 +42,7 @@ use serde::de::DeserializeOwned;
 use self::delivery::ClusterKeepAlive;
 use self::stale::StaleCheck;
 use crate::callbacks;
+use crate::cluster::DefaultCluster;
 use crate::error::TaskError;
 #[expect(unused_imports, reason = "the documentation names it")]
 use crate::error::TaskErrorKind;
@@ -234,9 +235,14 @@ impl<R> Execution<R> {
             keep_alive: ClusterKeepAlive::none(),
             ..self.untyped.clone()
         });
+        let default = DefaultCluster::current();
+        let callback = move || {
+            let _default = default.enter();
+            f(execution);
+        };
         delivery::when_done(
             self.untyped.promise(),
-            Box::new(move || callbacks::schedule(Box::new(move || f(execution)))),
+            Box::new(move || callbacks::schedule(Box::new(callback))),
         );
     }
 

@@ -11,8 +11,8 @@ use std::sync::OnceLock;
 use allhands_calls::command_line;
 use allhands_common::options::process::run_context;
 use allhands_os::env_snapshot;
-use allhands_session::libraries;
 use allhands_session::program::SCRIPT;
+use allhands_session::{abrupt_end, libraries};
 
 use crate::elf_image::ElfImage;
 use crate::error::{Error, ErrorKind, Result};
@@ -31,6 +31,11 @@ pub(crate) fn mark_initialized(arguments: impl FnOnce() -> Vec<OsString>) {
 
     // This reads the context now, before the program can clear its variables.
     run_context();
+}
+
+/// Whether this executable has an `#[allhands::test]`.
+pub(crate) fn is_test_binary() -> bool {
+    !TESTS.is_empty()
 }
 
 /// The harness arguments that run only the test `path`. The harness names tests without their
@@ -63,6 +68,7 @@ pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
         libraries::record_loaded();
         command_line::set(&arguments);
         env_snapshot::enable();
+        abrupt_end::watch();
     }
     Ok(arguments)
 }

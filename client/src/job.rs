@@ -118,6 +118,19 @@ impl Drop for Detached {
     }
 }
 
+/// Does for each detached job of this process what dropping its [`Detached`] does.
+pub(crate) fn hand_over_all() {
+    for cluster in Cluster::all() {
+        let session = cluster.session();
+        if matches!(session.job_kind(), JobKind::Detached { .. })
+            && !session.has_ended()
+            && let Ok(opened) = session.wait_for_job_open(Duration::ZERO)
+        {
+            drop(Detached { cluster, job: opened.job, left: false });
+        }
+    }
+}
+
 /// A detached job that this process has attached to. See [`Cluster::job`].
 ///
 /// Only one process can be attached at a time. Dropping the `Job` does not cancel it.

@@ -172,6 +172,8 @@ mod manual {
     struct Streams;
     #[doc = include_str!("../../docs/guides/rust/tokio.md")]
     struct Tokio;
+    #[doc = include_str!("../../docs/guides/rust/unattended.md")]
+    struct Unattended;
     #[doc = include_str!("../../docs/reference/rust/processes.md")]
     struct Processes;
 }
@@ -185,6 +187,7 @@ pub mod executor {
 /// Items that the macros' output refers to. Not part of the API.
 #[doc(hidden)]
 pub mod __private {
+    pub use crate::cluster::TestCluster;
     pub use crate::entry_point::{Known, Returned, Unknown, enter_main, enter_test};
     pub use crate::execution::Fallible;
     pub use crate::exemptions::{EXEMPTIONS, Exemption};

@@ -9,6 +9,8 @@ use std::time::Duration;
 use allhands_calls::caller_span::CallerSpan;
 use tokio::sync::oneshot;
 
+use crate::cluster::DefaultCluster;
+
 /// How soon a waiting loop notices that its future was dropped.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -51,7 +53,9 @@ fn spawn(work: Box<dyn FnOnce() + Send>) -> Arc<()> {
     let alive = Arc::new(());
     let future = Arc::downgrade(&alive);
     let (context, caller) = (crate::context(), CallerSpan::capture());
+    let default = DefaultCluster::current();
     thread::spawn(move || {
+        let _default = default.enter();
         FUTURE.with(|it| _ = it.set(future));
         CallerSpan::enter(caller.as_deref(), || context.enter(work));
     });

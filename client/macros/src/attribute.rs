@@ -158,7 +158,7 @@ pub(crate) fn parse_crate_path(tokens: Tokens, attribute: &str) -> syn::Result<P
     Ok(krate)
 }
 
-fn parse_path(meta: &ParseNestedMeta<'_>) -> syn::Result<Path> {
+pub(crate) fn parse_path(meta: &ParseNestedMeta<'_>) -> syn::Result<Path> {
     meta.value()?.call(Path::parse_mod_style)
 }
 

@@ -5,9 +5,10 @@
 
 use proc_macro2::TokenStream as Tokens;
 use quote::quote;
-use syn::{Attribute, Error, ItemFn, ReturnType, Type};
+use syn::parse::Parser as _;
+use syn::{Attribute, Error, ItemFn, Path, ReturnType, Type, parse_quote};
 
-use crate::attribute::parse_crate_path;
+use crate::attribute::{parse_crate_path, parse_path};
 use crate::own_crates;
 
 /// Generates a `expand_main` that calls `enter_main` and then the original function, which keeps
@@ -44,7 +45,7 @@ pub(crate) fn expand_main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens
 /// Generates a `#[test]` function that calls `enter_test` with the test's path, and then runs the
 /// original body.
 pub(crate) fn expand_test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
-    let krate = parse_crate_path(attribute, "allhands::test")?;
+    let TestArguments { krate, is_from_env } = parse_test_arguments(attribute)?;
     let function = parse_function(item, "#[allhands::test] goes on a function without parameters")?;
     if let Some(second) = function.attrs.iter().find(|attribute| path_ends_with(attribute, "test"))
     {
@@ -70,10 +71,33 @@ pub(crate) fn expand_test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens
         #[#private::linkme::distributed_slice(#private::TESTS)]
         #[linkme(crate = #private::linkme)]
         static __ALLHANDS_TEST: &str = #path;
-        #private::enter_test(__ALLHANDS_TEST);
+        let _cluster = #private::enter_test(__ALLHANDS_TEST, #is_from_env);
     };
     let outer = quote!(#[::core::prelude::v1::test] #(#outer)*);
     Ok(wrap_function(&function, &outer, &inner, &enter, |call| call))
+}
+
+struct TestArguments {
+    krate: Path,
+    /// Whether the test uses the cluster and the cache that the shell names.
+    is_from_env: bool,
+}
+
+fn parse_test_arguments(attribute: Tokens) -> syn::Result<TestArguments> {
+    let mut arguments = TestArguments { krate: parse_quote!(::allhands), is_from_env: false };
+    let parser = syn::meta::parser(|meta| {
+        if meta.path.is_ident("crate") {
+            arguments.krate = parse_path(&meta)?;
+        } else if meta.path.is_ident("from_env") {
+            arguments.is_from_env = true;
+        } else {
+            return Err(meta.error("#[allhands::test] takes only `from_env` and `crate = path`"));
+        }
+        Ok(())
+    });
+
+    parser.parse2(attribute)?;
+    Ok(arguments)
 }
 
 fn parse_function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
@@ -160,7 +184,7 @@ mod tests {
     #[test]
     fn test_attribute_initializes_allhands_with_the_test_name_before_the_body() {
         let made = expand_test(
-            quote!(crate = a::b),
+            quote!(crate = a::b, from_env),
             quote!(
                 #[should_panic]
                 fn t() {
@@ -175,7 +199,7 @@ mod tests {
                 #[a::b::__private::linkme::distributed_slice(a::b::__private::TESTS)]
                 #[linkme(crate = a::b::__private::linkme)]
                 static __ALLHANDS_TEST: &str = ::core::concat!(::core::module_path!(), "::", "t");
-                a::b::__private::enter_test(__ALLHANDS_TEST);
+                let _cluster = a::b::__private::enter_test(__ALLHANDS_TEST, true);
                 fn __t() { body() }
                 __t()
             }

@@ -155,7 +155,13 @@ pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
 /// Replaces `#[test]` for tests that use allhands. Workers run the tasks in copies of the test
 /// binary.
 ///
-/// One such test per binary is enough: plain `#[test]` functions can then use allhands too.
+/// The test has an embedded cluster and an empty cache of its own, whatever `ALLHANDS_CLUSTER` and
+/// `ALLHANDS_CACHE` say. Both end with it. With `#[allhands::test(from_env)]`, it uses what those
+/// variables name, as a program does.
+///
+/// One such test per binary is enough: plain `#[test]` functions can then use allhands too. They
+/// share one more embedded cluster, whose cache is empty at first. So do the threads that a test
+/// starts, unless it hands them its `Cluster::from_env()`.
 ///
 /// Works with `#[should_panic]`, `#[ignore]` and `-> Result`. For an `async` test, put
 /// `#[tokio::main(flavor = "current_thread")]` below it. Accepts `crate = path`.

@@ -29,6 +29,19 @@ struct RequestTable {
     /// The request events that the session's event loop has not taken yet.
     pending_events: Vec<Event>,
     session_end: Option<BatchEnd>,
+    /// The ping that is on its way. There is only one, or a long outage would pile them up.
+    open_ping: Option<u64>,
+    answered_pings: u64,
+}
+
+impl RequestTable {
+    /// Queues `request`, and returns its id.
+    fn push(&mut self, request: CacheRequest) -> u64 {
+        let request_id = self.next_id;
+        self.next_id += 1;
+        self.pending_events.push(Event::CacheRequest { request_id, request });
+        request_id
+    }
 }
 
 impl CacheRequests {
@@ -41,7 +54,14 @@ impl CacheRequests {
     }
 
     pub(super) fn deliver(&self, request_id: u64, response: CacheResponse) {
-        self.table().responses.insert(request_id, response);
+        let mut table = self.table();
+        if table.open_ping.take_if(|ping| *ping == request_id).is_some() {
+            table.answered_pings += 1;
+        } else {
+            table.responses.insert(request_id, response);
+        }
+        drop(table);
+
         self.response_ready.notify_all();
     }
 
@@ -52,6 +72,35 @@ impl CacheRequests {
 }
 
 impl Session {
+    /// Returns whether a leader answers within `timeout`. The question is a search for no keys,
+    /// which needs no job, and which the leaders of all releases understand.
+    ///
+    /// # Errors
+    /// The session has ended.
+    pub(crate) fn ping(&self, timeout: Duration) -> Result<bool> {
+        let began = Instant::now();
+        let mut table = self.cache_requests.table();
+
+        // The answer to a ping that is on its way may be older than this call.
+        let wanted = table.answered_pings + 1 + u64::from(table.open_ping.is_some());
+        while table.answered_pings < wanted {
+            if let Some(end) = &table.session_end {
+                return Err(error_of_end(end).unwrap_or_else(|| Error::new(ErrorKind::Closed)));
+            }
+            if table.open_ping.is_none() {
+                table.open_ping = Some(table.push(CacheRequest::Find(Vec::new())));
+                self.wake_loop.notify_one();
+            }
+
+            let left = timeout.saturating_sub(began.elapsed());
+            if left.is_zero() {
+                return Ok(false);
+            }
+            table = self.cache_requests.response_ready.wait_timeout(table, left).0;
+        }
+        Ok(true)
+    }
+
     /// Asks the cluster's result cache, and waits for its response.
     ///
     /// # Errors
@@ -65,9 +114,7 @@ impl Session {
         }
         let sent_at = Instant::now();
         let mut table = self.cache_requests.table();
-        let request_id = table.next_id;
-        table.next_id += 1;
-        table.pending_events.push(Event::CacheRequest { request_id, request });
+        let request_id = table.push(request);
         self.wake_loop.notify_one();
         loop {
             match table.responses.remove(&request_id) {

@@ -129,7 +129,8 @@ pub(super) fn start(
     let blobs = Blobs::embedded(store);
     let workers_blobs = blobs.clone();
     let local_store = cache::LocalStore::new(move || workers_blobs.store().ok());
-    let cache_directory = config.cache_dir;
+    let is_lasting = config.cache_dir.is_some();
+    let cache_directory = config.cache_dir.unwrap_or_else(|| data.path().join("cache"));
     let cache = cache::Config {
         directory: cache_directory.clone(),
         bytes_max: config.cache_bytes,
@@ -139,7 +140,7 @@ pub(super) fn start(
 
     let segments = data.path().join("segments");
     let socket = scratch.path().join("questions");
-    let history = History::start(socket.clone());
+    let history = if is_lasting { History::start(socket.clone()) } else { None };
     let recorder = history.clone().map(|history| Box::new(history) as _);
     let (server, core) = allhands_server::embedded(&segments, cache, recorder)
         .map_err(|error| Error::embedded(chain(&error)))?;

@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::language;
 use allhands_common::wire::report::Exit;
+use allhands_os::exit_status;
 use allhands_os::sync::Mutex;
 use allhands_protocol::JobKind;
 
 use crate::Session;
 use crate::notice::notice;
-use crate::plan::program_exit;
+use crate::plan::{self, program_exit};
 use crate::thread::{RunningSession, running_sessions};
 
 /// How long a program waits before it says why it has not ended.
@@ -53,6 +54,12 @@ pub fn wait_for_calls(is_last: bool) {
             }
         });
     }
+}
+
+/// Makes a program that would have ended well fail, for this `reason`.
+pub fn fail(reason: &str) {
+    exit_status::fail_at_exit();
+    plan::fail_instead_of_succeeding(reason);
 }
 
 fn is_failing() -> bool {

@@ -11,6 +11,7 @@
 //! Nothing here survives the process. The cluster drops a disconnected program's state when the
 //! program's lease expires.
 
+pub mod abrupt_end;
 mod advice;
 mod answers;
 mod append;
@@ -44,9 +45,11 @@ pub mod plan;
 mod problems;
 pub mod program;
 mod progress;
+mod readiness;
 pub mod refusals;
 pub mod remote;
 mod retained;
+pub mod run_logs;
 mod shell;
 pub mod submits;
 pub mod thread;
@@ -109,8 +112,9 @@ pub struct EmbeddedConfig {
     pub cluster: ClusterId,
     /// How many tasks run at once.
     pub slots: u32,
-    /// The directory of the result cache.
-    pub cache_dir: PathBuf,
+    /// The directory of the result cache. With `None`, the cache starts empty and ends with the
+    /// cluster, which keeps no history either.
+    pub cache_dir: Option<PathBuf>,
     /// The size limit of the result cache.
     pub cache_bytes: u64,
     /// The command-line arguments with which this program is started as an executor. Normally these

@@ -2,9 +2,11 @@
 //! appear in the job's status.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_common::wire::report::Exit;
 use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_os::termination;
 
 use super::Session;
 
@@ -64,6 +66,26 @@ pub fn exit_with(exit: Option<Exit>) {
     *PROGRAM_EXIT.lock() = exit;
 }
 
+/// Records the `exit` that the process's status stands for, unless the reason for a failure is known.
+pub(crate) fn note_exit_status(exit: Exit) {
+    let mut known = PROGRAM_EXIT.lock();
+    if !matches!((&*known, &exit), (Some(Exit::Failed(_)), Exit::Failed(_))) {
+        *known = Some(exit);
+    }
+}
+
+static IS_EXITING: AtomicBool = AtomicBool::new(false);
+
+/// Records that the process exits as soon as its sessions have ended.
+pub(crate) fn note_exiting() {
+    IS_EXITING.store(true, Ordering::SeqCst);
+}
+
+/// Whether the process is about to end, whatever its threads are doing.
+pub(crate) fn is_ending_abruptly() -> bool {
+    IS_EXITING.load(Ordering::SeqCst) || termination::pending_signal().is_some()
+}
+
 /// Corrects the record of a program that would have ended well.
 pub(crate) fn fail_instead_of_succeeding(reason: &str) {
     if let Some(exit @ Exit::Succeeded) = &mut *PROGRAM_EXIT.lock() {
@@ -74,6 +96,11 @@ pub(crate) fn fail_instead_of_succeeding(reason: &str) {
 /// How the program exits, if that is known. A panic is detected here, because it drops sessions
 /// before anything can call `exit_with`.
 pub(super) fn program_exit() -> Option<Exit> {
+    // Ctrl-C also kills the program's subprocesses, which may make `main` fail meanwhile.
+    if termination::pending_signal().is_some() {
+        return Some(Exit::Interrupted);
+    }
+
     let exit = PROGRAM_EXIT.lock().clone();
     exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("the program panicked".into())))
 }

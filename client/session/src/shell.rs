@@ -31,6 +31,7 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_common::wire::tree::ToProgram;
+use allhands_os::termination;
 use allhands_protocol::{Action, Client, Config, Event, Peer};
 use calls::{ParallelBatch, ResubmittedBatches};
 use direct::DirectLinks;
@@ -49,6 +50,7 @@ use super::link::LinkEvent;
 use super::program::Executable;
 use super::{NoLink, Session};
 use crate::blobs::SessionBlobs;
+use crate::plan;
 
 /// How often partly filled segments of calls are checked. A segment is sent at its second check, so
 /// calls wait at most 5 ms, below what a user would notice.
@@ -156,6 +158,15 @@ pub async fn run(session: Arc<Session>, parameters: LoopParameters) {
 impl Drop for Shell {
     /// Wakes every waiter, whether or not the loop ended normally.
     fn drop(&mut self) {
+        // Unless they are about to die: they would take the end of the session for a fault.
+        if plan::is_ending_abruptly() {
+            // Printing may block, and Ctrl-C is the way out of that.
+            if termination::pending_signal().is_none() {
+                self.session.listeners.shut_down();
+            }
+            return;
+        }
+
         let mut state = self.session.state();
         let end =
             state.end_reason.insert(self.end_reason.take().unwrap_or(BatchEnd::Closed)).clone();

@@ -141,13 +141,15 @@ pub fn session_of(source: &Arc<dyn OutcomeSource>) -> Option<Arc<RunningSession>
 }
 
 /// Reports for the sessions that a program has not ended before it exits.
-pub(crate) fn report_fatal_faults() {
-    running_sessions().iter().for_each(|running| running.report_unobserved_failures());
+pub(crate) fn report_failures_at_exit() {
+    exit_status::add_step(exit_status::Step::Failures, |_| {
+        running_sessions().iter().for_each(|running| running.report_unobserved_failures());
+    });
 }
 
 /// Copies the list, because a search may drop the last handle of a session, which must not happen
 /// under the lock.
-pub(crate) fn running_sessions() -> Vec<Arc<RunningSession>> {
+pub fn running_sessions() -> Vec<Arc<RunningSession>> {
     all_sessions().iter().filter_map(Weak::upgrade).collect()
 }
 
@@ -220,6 +222,14 @@ impl RunningSession {
         notice(text);
     }
 
+    /// Tells the session to end, and the user what is lost by that. Does not wait.
+    pub(crate) fn close(&self) {
+        self.report_unobserved_failures();
+        if let left @ 1.. = self.session.close() {
+            notice(format_args!("unfinished executions were cancelled: {left}"));
+        }
+    }
+
     /// Ends the session, however many handles exist. Waits a limited time for its thread.
     pub fn end(&self) {
         let named_runs = self.named_runs().take();
@@ -227,13 +237,10 @@ impl RunningSession {
             named_runs.end();
         }
         // A program that is already exiting reads no more values.
-        if plan::program_exit().is_none() {
+        if plan::program_exit().is_none() && !plan::is_ending_abruptly() {
             self.session.fetch_remaining_values();
         }
-        self.report_unobserved_failures();
-        if let left @ 1.. = self.session.close() {
-            notice(format_args!("unfinished executions were cancelled: {left}"));
-        }
+        self.close();
 
         // Whether the thread has ended or the wait timed out, nothing is left to do.
         let ended = self.ended.lock();

@@ -11,7 +11,7 @@ use allhands_session::EmbeddedConfig;
 use allhands_session::thread::LEADER_TIMEOUT;
 use allhands_session::thread::{ClusterLocation, SessionTimeouts, random_id, start};
 
-use super::Cluster;
+use super::{Cluster, DefaultCluster};
 use crate::error::Result;
 use crate::init_check;
 
@@ -35,7 +35,8 @@ impl EmbeddedBuilder {
     /// Sets the directory of the result cache, which later programs use too. It must be on a local
     /// disk.
     ///
-    /// The default is `ALLHANDS_CACHE`, or else `allhands` in the user's cache directory.
+    /// The default is `ALLHANDS_CACHE`, or else `allhands` in the user's cache directory. In a
+    /// [test](macro@crate::test), it is an empty cache that ends with the cluster.
     pub fn cache(mut self, directory: impl Into<PathBuf>) -> Self {
         self.cache = Some(directory.into());
         self
@@ -59,11 +60,12 @@ impl EmbeddedBuilder {
         let executor_arguments = init_check::executor_arguments()?;
         let slots = self.slots.unwrap_or_else(machine::cores);
         let cluster = ClusterId(random_id().map_err(ClusterError::thread)?);
+        let is_lasting = !DefaultCluster::current().is_isolated();
         let config = EmbeddedConfig {
             cluster,
             slots,
             executor_arguments,
-            cache_dir: self.cache.unwrap_or_else(cache_directory),
+            cache_dir: self.cache.or_else(|| is_lasting.then(cache_directory)),
             cache_bytes: self.cache_bytes.unwrap_or(CACHE_BYTES_DEFAULT),
         };
         let running = start(ClusterLocation::Embedded(config), SessionTimeouts::default())?;

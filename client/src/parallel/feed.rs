@@ -13,6 +13,7 @@ use futures_util::{Stream, StreamExt};
 use super::gate::FeedGate;
 use super::iter::Results;
 use super::{FailFast, OnError, Parallel};
+use crate::cluster::DefaultCluster;
 use crate::error::TaskError;
 use crate::function::delayed::Delayed;
 
@@ -48,7 +49,10 @@ impl<M: OnError> Parallel<M> {
         let (send, receiver) = sync_channel(waiting);
         let gate = Arc::new(FeedGate::default());
         let open = OpenGateOnDrop(Arc::clone(&gate));
+        let default = DefaultCluster::current();
         let thread = thread::spawn(move || {
+            let _default = default.enter();
+
             // These two locals are dropped in reverse order, even on a panic. So the channel is
             // closed before the reader is woken.
             let open = &{ open };

@@ -19,11 +19,11 @@ use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_os::variables;
 use allhands_session::data_plane::trees::RunFiles;
 use allhands_session::program;
-use allhands_variables::ALLHANDS_CLUSTER;
 
 use super::Options;
 use super::previous_results::{PreviousResults, strip_location};
 use crate::cluster::Cluster;
+use crate::cluster::DefaultCluster;
 use crate::error::RunFailure;
 use crate::function::call::{Call, resume_setting};
 use crate::function::entry::Entry;
@@ -116,7 +116,7 @@ impl NamedRunKeys {
             None => {
                 let is_remote = match &options.cluster {
                     Some(cluster) => cluster.blobs().data_plane().is_some(),
-                    None => std::env::var_os(ALLHANDS_CLUSTER).is_some(),
+                    None => DefaultCluster::current().is_remote(),
                 };
                 Arc::new(RunFiles::begin(&name, options.paths.clone(), None, is_remote)?)
             }

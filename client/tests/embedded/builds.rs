@@ -14,7 +14,7 @@ const COUNTS: &str = "BUILDS_COUNTS";
 
 /// The user's program: a named run of two stages. The stages have equal arguments, and are closures
 /// of the same function.
-#[allhands::test]
+#[allhands::test(from_env)]
 fn program() {
     let Some(counts) = std::env::var_os(COUNTS).map(PathBuf::from) else { return };
     let calls: u64 = std::env::var("CALLS").unwrap().parse().unwrap();

@@ -163,7 +163,7 @@ fn program_and_task_run_submit_cancel_and_detach_calls_in_bytes() {
     let cluster = EmbeddedConfig {
         cluster: ClusterId(random_id().unwrap()),
         slots: 2,
-        cache_dir: directory.path().join("cache"),
+        cache_dir: None,
         cache_bytes: 1 << 20,
         executor_arguments: ["--exact", name].into_iter().chain(flags).map(Into::into).collect(),
     };

@@ -3,12 +3,14 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod abrupt_end;
 mod arrays;
 mod async_tasks;
 mod builds;
 mod cache;
 mod caller;
 mod damaged_cache;
+mod default_cluster;
 mod ending;
 mod equal_calls;
 mod executions;

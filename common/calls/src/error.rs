@@ -62,6 +62,12 @@ pub enum Kind {
     Cache { cause: String },
     /// No leader was found within `waited`.
     Leaderless { waited: Duration, reached: bool, fatal_error: Option<String> },
+    /// No leader has answered a check within `waited`.
+    NoAnswer { waited: Duration, fatal_error: Option<String> },
+    /// A leader has answered a check, but has had no slots for `waited`.
+    NoSlots { waited: Duration },
+    /// The session that the program has made its default has ended.
+    DefaultEnded,
     /// This process was disconnected for longer than its session's lease.
     Expired,
     /// The cluster accepted a call, but has lost its record of the call.
@@ -192,6 +198,8 @@ impl Error {
             Kind::Blob(cause) => cause.retry_can_help(),
             Kind::NoCluster { causes } => may_connect_later(causes),
             Kind::Leaderless { .. }
+            | Kind::NoAnswer { .. }
+            | Kind::NoSlots { .. }
             | Kind::Cache { .. }
             | Kind::Expired
             | Kind::CallForgotten
@@ -222,6 +230,7 @@ impl Error {
             | Kind::TooManyPersisted
             | Kind::ForeignJob { .. }
             | Kind::NoTask
+            | Kind::DefaultEnded
             | Kind::Closed => false,
             Kind::NoEmbedded => false,
         }

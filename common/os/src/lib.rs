@@ -22,12 +22,14 @@
 //!   output of C code.
 //! * [`observe`] reports which files a process accesses, using `interpose`. A [`journal`] can
 //!   record them. [`arguments`] tells whether it has read its command line.
+//! * [`exit_status`] runs the last steps of a process that exits, and [`termination`] those of one
+//!   that a signal kills.
 //! * [`shell`] quotes words for a shell.
 //! * [`sync`] has the locks that all our crates use.
 //!
 //! Only `abort_message`, `account`, `arguments`, `buffer`, `c_output`, `cell`, `children`,
-//! `futexes`, `glibc`, `interpose`, `journal`, `loaded`, `observe`, `shield`, `stack`, `variables`,
-//! `view`, `write_watch`, `writeback` and `writers` use `unsafe`.
+//! `exit_status`, `futexes`, `glibc`, `interpose`, `journal`, `loaded`, `observe`, `signal_action`,
+//! `stack`, `variables`, `view`, `write_watch`, `writeback` and `writers` use `unsafe`.
 
 pub mod abort_message;
 pub mod account;
@@ -60,8 +62,10 @@ pub mod priority;
 pub mod proc;
 pub mod shell;
 pub mod shield;
+mod signal_action;
 pub mod stack;
 pub mod sync;
+pub mod termination;
 pub mod thread_limit;
 pub mod variables;
 pub mod view;

@@ -17,7 +17,6 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, Segment};
 use allhands_common::sorted::SortedMap;
-use allhands_os::exit_status;
 
 /// The maximum number of calls that are described. Of further ones, only the id is kept.
 const EXAMPLES_MAX: usize = 64;
@@ -97,7 +96,7 @@ impl UnobservedFailures {
             let Some(is_read) = flag_of(index) else { continue };
             let is_fatal = matches!(cause, Cause::Program { .. } | Cause::BadResult { .. });
             if is_fatal {
-                exit_status::check_at_exit(crate::thread::report_fatal_faults);
+                crate::thread::report_failures_at_exit();
             }
             self.add_faults(
                 TaskId { index, ..first },
@@ -116,7 +115,7 @@ impl UnobservedFailures {
             end => error_of_end(end).map(|error| error.to_string()),
         };
         if let Some(first) = why.filter(|_| count > 0) {
-            exit_status::check_at_exit(crate::thread::report_fatal_faults);
+            crate::thread::report_failures_at_exit();
             let faults = Faults { count, first, is_read: Arc::default(), is_fatal: true };
             self.add_faults(TaskId { batch, index: WHOLE_BATCH }, faults);
         }
@@ -174,7 +173,7 @@ impl UnobservedFailures {
                 continue;
             }
 
-            exit_status::check_at_exit(crate::thread::report_fatal_faults);
+            crate::thread::report_failures_at_exit();
             if self.unread.insert(root) && self.examples.len() < EXAMPLES_MAX {
                 self.examples.push((root, describe(segment, row, cause)));
             }

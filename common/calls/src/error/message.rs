@@ -87,7 +87,28 @@ impl fmt::Display for Kind {
                 write!(f, "a request to the result cache failed: {cause}")
             }
 
+            // A cluster that is not ready.
+            Self::NoAnswer { waited, fatal_error } => {
+                write!(
+                    f,
+                    "no leader of the cluster has answered within {waited:?}: check this \
+                     machine's network, and that a majority of the coordinators run (`allhands \
+                     status`)"
+                )?;
+                fatal_error.iter().try_for_each(|error| write!(f, ". Last error: {error}"))
+            }
+            Self::NoSlots { waited } => write!(
+                f,
+                "the cluster answers, but no worker has accepted tasks within {waited:?}: start \
+                 a worker, or see `allhands status` for those that are lost or draining"
+            ),
+
             // Calls whose cluster or session is gone.
+            Self::DefaultEnded => f.write_str(
+                "the session with the cluster that this program has made its default has ended, \
+                 as after `allhands::shutdown()`: connect again, and call `set_default` on the \
+                 new `Cluster`",
+            ),
             Self::Leaderless { waited, reached, fatal_error } => {
                 write_leaderless(f, *waited, *reached, fatal_error.as_deref())
             }

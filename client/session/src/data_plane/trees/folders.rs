@@ -17,7 +17,7 @@ use allhands_calls::outputs::directories::poll_removal_count;
 use allhands_calls::outputs::edits::SharedFolder;
 use allhands_common::caching::RUN_PREFIX;
 use allhands_common::limit::CLIENT_LEASE_MS;
-use allhands_common::net::host_port::{cache_directory, run_logs_directory};
+use allhands_common::net::host_port::cache_directory;
 use allhands_common::net::random;
 use allhands_common::options::surroundings::{Files, FolderEpoch, HomePath};
 use allhands_common::options::{BatchOptions, Inputs, Surroundings};
@@ -272,7 +272,7 @@ impl NamedPaths {
         let lease = Duration::from_millis(if is_remote { CLIENT_LEASE_MS } else { 0 });
         let shared = resolved(&self.shared)?;
         let script = script.filter(|script| shared.iter().any(|path| script.starts_with(path)));
-        let directory = run_logs_directory();
+        let directory = crate::run_logs::directory();
         let log = RunLog::begin(&directory, name, &roots, &contents, script, lease).inspect_err(|error| {
             notice(format_args!(
                 "the run {name:?} cannot resume once its outputs have changed its files, because {} \

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use allhands_calls::error::Error;
-use allhands_common::net::host_port::run_logs_directory;
 use allhands_common::options::Inputs;
 use allhands_common::path::PathBytes;
 use allhands_os::sync::Mutex;
@@ -13,6 +12,7 @@ use allhands_store::folder::writes::WriteLog;
 
 use super::NamedPaths;
 use super::folders::NAMED_PATHS_MAX;
+use crate::run_logs;
 
 /// One start of a named run. It must be kept until that ends.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl RunFiles {
         let of_folder = paths.begin_run(name, script, is_remote)?;
 
         // Without that directory there is no cache either, and the program is told so.
-        let of_writes = (!is_remote).then(|| WriteLog::begin(&run_logs_directory(), name).ok());
+        let of_writes = (!is_remote).then(|| WriteLog::begin(&run_logs::directory(), name).ok());
         Ok(Self { paths, logs: Mutex::new(Logs { of_folder, of_writes: of_writes.flatten() }) })
     }
 
