@@ -73,6 +73,7 @@ mod shown_programs;
 mod slow_disk;
 mod tools;
 mod tunnel;
+mod unattended;
 mod upgrade;
 mod uploads;
 mod user;
@@ -106,6 +107,11 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         faults::worker_drains_without_a_leader,
         faults::disconnected_program_gets_an_outcome_for_every_call,
         faults::embedded_cluster_survives_a_paused_program,
+        unattended::signal_or_exit_ends_the_job_with_its_true_state,
+        unattended::only_ctrl_c_cancels_a_named_run,
+        unattended::exit_hands_a_detached_job_over,
+        unattended::cluster_that_does_not_answer_cannot_hold_up_ctrl_c,
+        unattended::check_needs_a_leader_that_answers_now_and_has_slots,
         bad_workers::no_call_is_lost_to_a_worker_that_fails_crashes_or_hangs,
         bad_workers::function_can_ask_for_speculation,
         bad_workers::operator_drains_workers_from_afar,
@@ -398,6 +404,7 @@ fn main() {
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         saved_results::AS_SWEEP => return saved_results::be_sweep(&words[1]),
         holdups::AS_HELD_UP => return holdups::be_held_up(&words[1]),
+        unattended::AS_NIGHTLY => return unattended::be_nightly(&words[1], &words[2]),
         uploads::AS_NAMED => return uploads::be_named(&words[1]),
         resident::AS_LATE_READER => return resident::be_late_reader(),
         full_disk::AS_EMBEDDED => return full_disk::be_embedded(),
