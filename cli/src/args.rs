@@ -120,7 +120,7 @@ pub(crate) enum Command {
     #[command(hide = true)]
     ParallelExecutor,
     /// Show coordinators, workers and totals
-    Status(QueryArgs),
+    Status(StatusArgs),
     /// List running and finished jobs
     #[command(mut_arg("cluster", make_optional))]
     Jobs(QueryArgs),
@@ -560,6 +560,15 @@ impl QueryArgs {
         let timeout = parse_seconds(DEFAULT_TIMEOUT).unwrap_or_default();
         Self { cluster: Some(directory.into()), identity: None, patience: timeout, json: false }
     }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    /// Fail unless a worker accepts tasks, busy or not; waits for one as long as --patience says
+    #[arg(long)]
+    pub(crate) check: bool,
+    #[command(flatten)]
+    pub(crate) query: QueryArgs,
 }
 
 #[derive(Debug, Args)]

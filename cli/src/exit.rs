@@ -18,6 +18,7 @@ Exit codes:
   4    no coordinator answered as the leader
   5    the named nodes are not safe to stop
   6    the cluster runs, but without some of its hosts
+  7    `status --check` has found no worker that accepts tasks
   130  interrupted by a second Ctrl-C or SIGTERM
 `run` and `collect` exit with the program's status if it has one.
 `parallel` exits with the number of failed commands, or with 255.";
@@ -28,6 +29,7 @@ const NOT_FOUND: u8 = 3;
 const NO_LEADER: u8 = 4;
 const NOT_SAFE_TO_STOP: u8 = 5;
 const SOME_HOSTS_FAILED: u8 = 6;
+const NO_SLOTS: u8 = 7;
 /// The code that shells use for a command ended by Ctrl-C.
 pub(crate) const INTERRUPTED: u8 = 130;
 
@@ -41,6 +43,13 @@ pub(crate) struct SomeHostsFailed {
     pub(crate) failed: usize,
     pub(crate) total: usize,
 }
+
+/// `allhands status --check` has found a leader, but nothing that could run a task.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster answers, but no worker accepts tasks: start one, or repair those that are listed"
+)]
+pub(crate) struct NoSlots;
 
 /// The command ends with this status, and has nothing more to say.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +92,7 @@ pub(crate) fn report_result(result: anyhow::Result<()>) -> ExitCode {
         Some(AdminError::NoLeader { .. }) => NO_LEADER,
         Some(AdminError::NotSafe { .. }) => NOT_SAFE_TO_STOP,
         None if error.is::<SomeHostsFailed>() => SOME_HOSTS_FAILED,
+        None if error.is::<NoSlots>() => NO_SLOTS,
         Some(AdminError::Refused { .. } | AdminError::Unexpected) | None => FAILED,
     })
 }

@@ -3,21 +3,24 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use allhands_common::caching::{CacheLimits, CacheRequest, CacheResponse, CacheSelection};
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::net::host_port::HostPort;
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{AdminRequest, AdminResponse, InspectRequest, NotesView};
+use allhands_common::wire::admin::{
+    AdminRequest, AdminResponse, InspectRequest, NotesView, Status,
+};
 use allhands_common::wire::record::Page;
 use allhands_server::cache::query_directory;
 use tokio::runtime::Builder;
 
 use crate::args::{
     BatchSelector, CacheArgs, CacheCommand, CancelArgs, CancelTarget, ClearCacheArgs, DiscardArgs,
-    ExplainArgs, JobArgs, QueryArgs, TaskSelector,
+    ExplainArgs, JobArgs, QueryArgs, StatusArgs, TaskSelector,
 };
+use crate::exit::NoSlots;
 use crate::kept_jobs::{self, ClusterEnd, UncollectedView};
 use crate::operator::{AdminClient, AdminError};
 use crate::output;
@@ -69,11 +72,25 @@ use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 /// How long to wait for the other coordinators after the leader has responded.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(crate) fn show_status(query: &QueryArgs) -> anyhow::Result<()> {
+/// How often `status --check` asks a leader that has no slots.
+const SLOTS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) fn show_status(StatusArgs { check, query }: &StatusArgs) -> anyhow::Result<()> {
     with_client_for_role(query, Role::Client, async |operator| {
-        let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
-            return Err(AdminError::Unexpected.into());
+        // A new leader has no slots until the workers have found it.
+        let began = Instant::now();
+        let (status, fails_check) = loop {
+            let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await?
+            else {
+                return Err(AdminError::Unexpected.into());
+            };
+            let fails_check = *check && !has_slots(&status);
+            if !fails_check || began.elapsed() >= query.patience {
+                break (status, fails_check);
+            }
+            tokio::time::sleep(SLOTS_POLL_INTERVAL).await;
         };
+
         // Query the coordinators both at the addresses that the leader lists and at the configured
         // addresses. The leader's addresses may be unreachable from here, and the configured list
         // may be incomplete.
@@ -92,8 +109,16 @@ pub(crate) fn show_status(query: &QueryArgs) -> anyhow::Result<()> {
         let details = inspection.workers.unwrap_or_default();
         let certificates = CertificatesView::new(certificates);
         let view = StatusView::new(operator.cluster_id(), status, &own, details, certificates);
-        output::print(&view, query.json)
+        let printed = output::print(&view, query.json);
+
+        // A reader that has closed the pipe must not turn the failure into a success.
+        if fails_check { Err(NoSlots.into()) } else { printed }
     })
+}
+
+/// Whether any worker accepts tasks.
+fn has_slots(status: &Status) -> bool {
+    status.workers.iter().any(|worker| worker.state() == "ready" && worker.resources.cpus > 0)
 }
 
 pub(crate) fn list_jobs(query: &QueryArgs, end: ClusterEnd) -> anyhow::Result<()> {
