@@ -37,7 +37,7 @@ from allhands._policy import Retries
 from allhands._process_pool import Pool
 from allhands._serialize._reuse import freeze_globals
 from allhands._submit import _ending
-from allhands._submit._session import init, put, shutdown, wait_all
+from allhands._submit._session import check, init, is_embedded, put, shutdown, wait_all
 from allhands._task import Cache, Task, task
 from allhands._task_context import Context, cancel_group, context
 from allhands._unchanged._block import pools
@@ -69,6 +69,7 @@ __all__ = [
     "TaskTimeoutError",
     "as_completed",
     "cancel_group",
+    "check",
     "context",
     "delayed",
     "detached",
@@ -76,6 +77,7 @@ __all__ = [
     "expires_after",
     "freeze_globals",
     "init",
+    "is_embedded",
     "job",
     "pools",
     "put",

@@ -91,7 +91,7 @@ mod _native {
     use crate::run::{Part, Run};
     #[pymodule_export]
     use crate::session::{
-        Lines, directory, modified_at, resize, round_trip, shutdown, slots, start, wait_all,
+        Lines, check, directory, modified_at, resize, round_trip, shutdown, slots, start, wait_all,
         wait_for_calls,
     };
     #[pymodule_export]

@@ -62,6 +62,11 @@ pub(crate) fn slots() -> PyResult<u32> {
 }
 
 #[pyfunction]
+pub(crate) fn check(py: Python<'_>, timeout: f64) -> PyResult<u32> {
+    run_interruptibly(py, move || Cluster::from_env()?.check(duration_from_seconds(timeout)))
+}
+
+#[pyfunction]
 pub(crate) fn resize(py: Python<'_>, slots: u32) -> PyResult<()> {
     let cluster = Cluster::from_env().map_err(from_cluster_error)?;
     py.detach(|| interpreter::resize(&cluster, slots));

@@ -105,6 +105,15 @@ def test_wait_all_includes_what_tasks_have_submitted(tmp_path):
     assert (tmp_path / "ran").exists()
 
 
+def test_program_can_ask_where_its_calls_run_and_whether_they_can(cluster):
+    assert allhands.is_embedded() == (cluster != "remote")
+    assert task(allhands.is_embedded)() == (cluster != "remote")
+    assert allhands.check(60) > 0
+
+    with pytest.raises(allhands.ClusterError, match="inside a task"):
+        task(allhands.check)()
+
+
 def test_calling_a_task_from_a_thread_started_by_another_task_raises():
     @task
     def elsewhere(function, argument):

@@ -400,7 +400,40 @@ def in_task() -> bool:
 
 
 def is_embedded() -> bool:
+    """Whether calls run on this machine, for want of a cluster. Connects if necessary.
+
+    Examples
+    --------
+    >>> import allhands, os
+    >>> allhands.is_embedded() == ("ALLHANDS_CLUSTER" not in os.environ)
+    True
+    """
     return entered.local is not None if entered and in_task() else session().is_embedded
+
+
+def check(timeout: float | timedelta = 10) -> int:
+    """Check that the cluster's leader answers now and has slots, and return their number.
+
+    Parameters
+    ----------
+    timeout : float or timedelta
+        How many seconds to wait for both, once the program is connected. Slots count also while
+        they are busy.
+
+    Raises
+    ------
+    ClusterError
+        If no leader answers in time, if no worker accepts tasks, or inside a task.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> allhands.check() > 0
+    True
+    """
+    timeout = seconds("timeout", timeout)
+    session()
+    return _native.check(timeout)
 
 
 def has_cluster() -> bool:
