@@ -61,8 +61,8 @@ pub(crate) fn default_cluster() -> MutexGuard<'static, Option<Cluster>> {
 /// process and its data. A later call starts a new session, or fails if the program has
 /// [chosen](Cluster::set_default) its default.
 ///
-/// [`#[allhands::main]`](macro@crate::main) calls this when `main` returns. `process::exit` does the
-/// same, and so does the end of a program that uses [`init`](crate::init()).
+/// [`#[allhands::main]`](macro@crate::main) calls this when `main` returns. `process::exit` does
+/// the same, and so does the end of a program that uses [`init`](crate::init()).
 pub fn shutdown() {
     wait_for_calls(Duration::MAX);
     ending::end_lingering();

@@ -1,8 +1,8 @@
 //! Ends the jobs of a Rust program that a signal or `process::exit` ends, so that they do not keep
 //! their slots until their leases expire.
 //!
-//! The program's threads still run meanwhile. Those that wait for calls are not woken, or they would
-//! act on an error that only says that the process is ending.
+//! The program's threads still run meanwhile. Those that wait for calls are not woken, or they
+//! would act on an error that only says that the process is ending.
 
 use std::sync::OnceLock;
 use std::sync::mpsc::channel;
@@ -40,8 +40,8 @@ pub fn watch() {
     exit_status::add_step(Step::Sessions, on_exit);
 }
 
-/// Has `finish` do what the end of `main` does before the sessions end, if the program exits without
-/// getting there. Its argument says whether it should wait for the program's calls.
+/// Has `finish` do what the end of `main` does before the sessions end, if the program exits
+/// without getting there. Its argument says whether it should wait for the program's calls.
 pub fn finish_with(finish: fn(bool)) {
     BEFORE_EXIT.get_or_init(|| finish);
 }

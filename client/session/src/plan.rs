@@ -66,7 +66,8 @@ pub fn exit_with(exit: Option<Exit>) {
     *PROGRAM_EXIT.lock() = exit;
 }
 
-/// Records the `exit` that the process's status stands for, unless the reason for a failure is known.
+/// Records the `exit` that the process's status stands for, unless the reason for a failure is
+/// known.
 pub(crate) fn note_exit_status(exit: Exit) {
     let mut known = PROGRAM_EXIT.lock();
     if !matches!((&*known, &exit), (Some(Exit::Failed(_)), Exit::Failed(_))) {

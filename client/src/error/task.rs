@@ -17,8 +17,8 @@ const ARGUMENTS_BYTES_MAX: usize = 300;
 
 /// A task failed. The error names the task, its worker and the cause.
 ///
-/// `Debug` prints the message, and a panic's backtrace. That is also the error's `source()`, so that
-/// anyhow and eyre print it.
+/// `Debug` prints the message, and a panic's backtrace. That is also the error's `source()`, so
+/// that anyhow and eyre print it.
 #[derive(Clone)]
 pub struct TaskError(Box<Inner>);
 

@@ -1,5 +1,5 @@
-//! Tests what a signal or `process::exit` does to a program. What they do to its job on a cluster is
-//! tested in `tests/tests/cluster/unattended.rs`.
+//! Tests what a signal or `process::exit` does to a program. What they do to its job on a cluster
+//! is tested in `tests/tests/cluster/unattended.rs`.
 
 #![expect(clippy::exit, clippy::disallowed_methods, reason = "these are the ends that are tested")]
 #![expect(unsafe_code, reason = "std has neither signal handlers nor `fork`")]
@@ -54,12 +54,11 @@ async fn handle_ctrl_c(file: PathBuf, is_handler_first: bool) {
 /// Forks a child that `end`s, and returns how it has ended.
 fn fork(end: fn()) -> ExitStatus {
     let mut status = 0;
-    // SAFETY: the child only ends, and the status is valid for writing.
-    unsafe {
-        match libc::fork() {
-            0 => end(),
-            child => _ = libc::waitpid(child, &raw mut status, 0),
-        }
+    // SAFETY: the child only ends.
+    match unsafe { libc::fork() } {
+        0 => end(),
+        // SAFETY: the status is valid for writing.
+        child => _ = unsafe { libc::waitpid(child, &raw mut status, 0) },
     }
     ExitStatus::from_raw(status)
 }

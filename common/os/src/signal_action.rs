@@ -29,18 +29,21 @@ pub(crate) fn is_replaced(signal: c_int, handler: Handler) -> bool {
 
 /// Ends the process as the default action of `signal` does.
 pub(crate) fn die_by(signal: c_int) -> ! {
-    // SAFETY: all zeros are a valid set, which is valid for these calls. The others take numbers.
-    unsafe {
-        let mut only_this = std::mem::zeroed();
-        libc::sigaddset(&raw mut only_this, signal);
-        libc::pthread_sigmask(libc::SIG_UNBLOCK, &raw const only_this, std::ptr::null_mut());
+    // SAFETY: all zeros are the empty set.
+    let mut only_this = unsafe { std::mem::zeroed() };
+    // SAFETY: the set is valid for writing.
+    unsafe { libc::sigaddset(&raw mut only_this, signal) };
+    // SAFETY: the set is valid, and the old one is not asked for.
+    unsafe { libc::pthread_sigmask(libc::SIG_UNBLOCK, &raw const only_this, std::ptr::null_mut()) };
 
-        libc::signal(signal, SIG_DFL);
-        libc::raise(signal);
+    // SAFETY: the default action is no function.
+    unsafe { libc::signal(signal, SIG_DFL) };
+    // SAFETY: this has no preconditions.
+    unsafe { libc::raise(signal) };
 
-        // The first process of a container does not die of its own signals.
-        libc::_exit(128 + signal)
-    }
+    // The first process of a container does not die of its own signals.
+    // SAFETY: this has no preconditions.
+    unsafe { libc::_exit(128 + signal) }
 }
 
 fn action_of(signal: c_int) -> libc::sigaction {

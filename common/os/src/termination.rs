@@ -23,7 +23,8 @@ static WATCHED_PROCESS: AtomicI32 = AtomicI32::new(0);
 static RECEIVED: AtomicU32 = AtomicU32::new(0);
 
 /// Has `farewell` called before a signal kills this process. It must return in bounded time. Only
-/// the first `farewell` counts, but each call covers the signals that have their default action now.
+/// the first `farewell` counts, but each call covers the signals that have their default action
+/// now.
 pub fn watch(farewell: fn(Signal)) {
     static HAS_THREAD: OnceLock<bool> = OnceLock::new();
     let has_thread = HAS_THREAD.get_or_init(|| {
