@@ -25,7 +25,7 @@ static CALLBACK_QUEUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
         }
     };
     let thread = std::thread::Builder::new().name(THREAD_NAME.into());
-    allhands_os::own_threads::spawn(thread, run).ok().map(|_| sender)
+    allhands_calls::platform::spawn_own_thread(thread, run).ok().map(|_| sender)
 });
 
 /// Runs `callback` on the callback thread, or on the current thread if the callback thread could

@@ -7,12 +7,13 @@ use std::task;
 use std::time::Instant;
 
 use allhands_calls::limits::truncate_reason;
+use allhands_calls::task_log;
 use allhands_common::id::{AttemptId, JobId, TaskId};
 use allhands_common::log_level::Level;
 use allhands_common::policy::GROUP_NAME_BYTES_MAX;
 use allhands_common::wire::note::Line;
-use allhands_executor::tasks::{self, TaskToken};
-use allhands_session::listeners;
+
+use crate::backend::task::{TaskToken, current_token};
 
 /// Returns the context of the task that runs on this thread.
 ///
@@ -34,7 +35,7 @@ use allhands_session::listeners;
 /// # assert!(render(3).is_some());
 /// ```
 pub fn context() -> Context {
-    Context { token: tasks::current_token() }
+    Context { token: current_token() }
 }
 
 /// A running task's view of itself. See [`context`].
@@ -118,7 +119,7 @@ impl Context {
         let line = Line::new(level, text.as_ref(), fields);
         match &self.token {
             Some(token) => token.log(line),
-            None => listeners::emit_log_line(&line, &format_args!("{line}")),
+            None => task_log::emit_log_line(&line, &format_args!("{line}")),
         }
     }
 

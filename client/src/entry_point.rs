@@ -5,23 +5,20 @@ use std::fmt::Debug;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use allhands_calls::notice::notice;
+use allhands_calls::running::program::{Callable, Program};
 use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
 use allhands_common::wire::report::Exit;
-use allhands_executor as executor;
-use allhands_executor::program::{Callable, Program};
-use allhands_session::notice::notice;
-use allhands_session::plan::exit_with;
-use allhands_session::{abrupt_end, ending, run_logs};
 
+use crate::backend::{jobs, process};
 use crate::cluster::{self, TestCluster};
 use crate::env_settings;
 use crate::function::entry::Entry;
+use crate::function::refusals;
 use crate::init_check;
-use crate::job;
 use crate::parallel::batch_context::forget_context;
 use crate::payload::clear_decoded;
-use crate::statics;
 
 /// How long `process::exit` waits for one callback. That may need a lock of the exiting thread, or
 /// have called `exit` too, and then never returns.
@@ -42,9 +39,15 @@ impl Program for ThisProgram {
     }
 }
 
+#[cfg(allhands_threads)]
+crate::__add_to_list! {
+    process::PROGRAM,
+    static THIS_PROGRAM: &'static dyn Program = &ThisProgram;
+}
+
 /// If a worker started this process as an executor, runs tasks and never returns.
 pub fn enter_if_executor() {
-    executor::enter_if_executor(&ThisProgram);
+    process::enter_if_executor(&ThisProgram);
 }
 
 /// Lets workers run this program's tasks. Call it first in `main`.
@@ -56,17 +59,15 @@ pub fn enter_if_executor() {
 /// [`shutdown`](crate::shutdown) at the end.
 pub fn init() {
     enter_if_executor();
-    allhands_session::libraries::record_loaded();
-    ending::expect_end();
-    abrupt_end::finish_with(finish_before_exit);
+    process::begin_main(finish_before_exit);
     env_settings::at_startup();
     init_check::mark_initialized(|| std::env::args_os().skip(1).collect());
-    allhands_calls::observed_program::start(None);
+    process::observe_main();
 }
 
 /// Does what `process::exit` has kept the destructors in `main` from doing.
 fn finish_before_exit(waits_for_calls: bool) {
-    job::hand_over_all();
+    jobs::hand_over_all();
 
     if waits_for_calls && !cluster::wait_for_calls(EXIT_CALLBACK_TIMEOUT) {
         notice(format_args!(
@@ -74,13 +75,13 @@ fn finish_before_exit(waits_for_calls: bool) {
              {EXIT_CALLBACK_TIMEOUT:?}: release the locks that it needs before `process::exit`, \
              or return from `main`"
         ));
-        ending::fail("a callback had not returned when the program exited");
+        process::fail("a callback had not returned when the program exited");
     }
 }
 
 /// Calls [`init`], and returns a guard for the rest of `main`. The user has written `crates`.
 pub fn enter_main(main: *const (), crates: &[&str]) -> Entered {
-    statics::record(crates, main.addr());
+    refusals::record_statics(crates, main.addr());
     init();
     Entered
 }
@@ -138,7 +139,7 @@ pub trait Known {
 
 impl<T: MainOutput> Known for Returned<'_, T> {
     fn tell(&self) {
-        exit_with(Some(self.0.exit()));
+        process::exit_with(Some(self.0.exit()));
     }
 }
 
@@ -154,7 +155,7 @@ impl<T> Unknown for &Returned<'_, T> {}
 pub fn enter_test(path: &str, is_from_env: bool) -> TestCluster {
     enter_if_executor();
     init_check::mark_initialized(|| init_check::test_arguments(path));
-    run_logs::make_temporary();
+    process::begin_test();
     TestCluster::enter(is_from_env)
 }
 

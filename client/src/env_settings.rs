@@ -1,19 +1,19 @@
 //! Reads `ALLHANDS_SHARE`, `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`. These give
 //! tasks input files, output paths and environment variables, with no change to the program.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{self, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use allhands_calls::error::Error as ClusterError;
 use allhands_common::options::surroundings::DefaultFolder;
-use allhands_os::sync::Mutex;
+use allhands_portable::sync::Mutex;
 
 use allhands_common::options::{BatchOptions, Surroundings};
-use allhands_session::data_plane::trees::{Check, NamedPaths, default_folder, expand_home};
 use allhands_variables::{ALLHANDS_ENV, ALLHANDS_FILES, ALLHANDS_OUTPUTS, ALLHANDS_SHARE};
 
+use crate::backend::files::{
+    Check, NamedPaths, current_default_folder, expand_home, split_env_list,
+};
+use crate::backend::{process, task};
 use crate::cluster::Cluster;
 use crate::function::call::{CallOptions, InputsDigest, ParallelOptions};
 
@@ -66,17 +66,13 @@ impl EnvSettings {
         if !self.paths.is_empty() || !self.env.is_empty() {
             return Ok(Some(self.to_options(cluster, is_cached)?.into()));
         }
-        if cluster.blobs().data_plane().is_none() {
+        if cluster.is_embedded() {
             return Ok(None);
         }
 
         // Most programs have no settings, and their folder seldom changes between two calls.
         static LAST: Mutex<Option<(DefaultFolder, Arc<ParallelOptions>)>> = Mutex::new(None);
-        let Some(folder) =
-            default_folder::current(&[]).map_err(|it| ClusterError::files(it.to_string()))?
-        else {
-            return Ok(None);
-        };
+        let Some(folder) = current_default_folder()? else { return Ok(None) };
         let mut last = LAST.lock();
         if last.as_ref().is_none_or(|(before, _)| *before != folder) {
             let mut surroundings = Surroundings::default();
@@ -92,10 +88,7 @@ impl EnvSettings {
     fn to_options(&self, cluster: &Cluster, is_cached: bool) -> crate::Result<ParallelOptions> {
         let paths = self.current_paths();
         let mut surroundings = Surroundings::with_variables(self.env.clone());
-        if let Some(plane) = cluster.blobs().data_plane() {
-            paths.add_to(&mut surroundings, Check::Events)?;
-            plane.prepare_batch_trees(&mut surroundings.trees)?;
-        }
+        cluster.link().add_files(&paths, Check::Events, &mut surroundings)?;
         let settings_digest = match is_cached || InputsDigest::is_needed_by_tasks() {
             true => InputsDigest::compute(&self.env, &paths, Check::Events, None)?,
             false => None,
@@ -110,23 +103,10 @@ impl EnvSettings {
     }
 }
 
-/// Splits the value of an environment variable at colons and commas.
-fn split_env_list(name: &str) -> Vec<PathBuf> {
-    let all = std::env::var_os(name).unwrap_or_default();
-    let items = all.as_bytes().split(|byte| b":,".contains(byte)).filter(|item| !item.is_empty());
-    items.map(|item| OsStr::from_bytes(item).into()).collect()
-}
-
 /// The settings with which a Rust program started. The settings are empty in a task, whose calls
 /// inherit those of the task, and in Python, which reads the environment variables itself.
 pub(crate) fn at_startup() -> &'static EnvSettings {
-    static SETTINGS: LazyLock<EnvSettings> = LazyLock::new(|| {
-        let is_interpreter = allhands_session::program::SCRIPT.get().is_some();
-        if allhands_executor::is_executor() || is_interpreter {
-            EnvSettings::default()
-        } else {
-            EnvSettings::from_env()
-        }
-    });
-    &SETTINGS
+    static NONE: LazyLock<EnvSettings> = LazyLock::new(EnvSettings::default);
+    static OF_PROGRAM: LazyLock<EnvSettings> = LazyLock::new(EnvSettings::from_env);
+    if task::is_running() || process::is_interpreter() { &NONE } else { &OF_PROGRAM }
 }

@@ -22,8 +22,6 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::Cause;
 use allhands_common::id::BlobId;
 use allhands_common::wire::client::Placement;
-use allhands_session::detached::JobRequestError;
-use allhands_session::thread::LEADER_TIMEOUT;
 
 /// The result type of most functions in this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -151,21 +149,6 @@ impl From<TaskError> for Error {
 pub struct NotInExecutable {
     /// The function's path.
     pub function: &'static str,
-}
-
-/// Converts the failure of a request about a job into an [`Error`].
-pub(crate) fn job_request_error(unknown: JobRequestError) -> Error {
-    match unknown {
-        JobRequestError::Refused(reason) => Error::new(ErrorKind::Refused { reason }),
-        JobRequestError::Ended(end) => {
-            batch_end_error(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))
-        }
-        JobRequestError::TimedOut => Error::new(ErrorKind::Leaderless {
-            waited: LEADER_TIMEOUT,
-            reached: true,
-            fatal_error: None,
-        }),
-    }
 }
 
 #[cfg(test)]

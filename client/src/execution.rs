@@ -41,6 +41,7 @@ use serde::de::DeserializeOwned;
 
 use self::delivery::ClusterKeepAlive;
 use self::stale::StaleCheck;
+use crate::backend::task;
 use crate::callbacks;
 use crate::cluster::DefaultCluster;
 use crate::error::TaskError;
@@ -203,7 +204,7 @@ impl<R> Execution<R> {
     /// task may need it. On a thread that the task has started, this sees only outcomes that have
     /// already arrived.
     pub fn done(&self) -> bool {
-        delivery::poll_cluster(self.untyped.promise());
+        task::poll_cluster(self.untyped.promise());
         self.untyped.promise().request();
         self.untyped.promise().settled().is_some()
     }
@@ -240,7 +241,7 @@ impl<R> Execution<R> {
             let _default = default.enter();
             f(execution);
         };
-        delivery::when_done(
+        task::when_done(
             self.untyped.promise(),
             Box::new(move || callbacks::schedule(Box::new(callback))),
         );
@@ -315,7 +316,7 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The first poll starts to fetch a large result. In a task, this behaves like
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
-        delivery::poll_cluster(self.untyped.promise());
+        task::poll_cluster(self.untyped.promise());
         let resident = || {
             self.untyped
                 .wait_resident_value(reading::Reading::Final)

@@ -32,17 +32,19 @@ macro_rules! exempt {
     };
     (@register $kind:ident($function:expr)) => {
         const _: () = {
-            use $crate::__private::{EXEMPTIONS, Exemption, linkme};
+            use $crate::__private::Exemption;
 
-            #[linkme::distributed_slice(EXEMPTIONS)]
-            #[linkme(crate = linkme)]
-            static __ALLHANDS_EXEMPTION: Exemption = Exemption::$kind($function);
+            $crate::__add_to_list! {
+                $crate::__private::EXEMPTIONS,
+                static __ALLHANDS_EXEMPTION: Exemption = Exemption::$kind($function);
+            }
         };
     };
 }
 
-#[linkme::distributed_slice]
-pub static EXEMPTIONS: [Exemption];
+crate::collected::list! {
+    pub static EXEMPTIONS: [Exemption];
+}
 
 #[derive(Debug)]
 pub enum Exemption {

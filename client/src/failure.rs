@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// fn lines(path: String) -> Result<usize, allhands::Failure> {
 ///     Ok(std::fs::read_to_string(path)?.lines().count())
 /// }
-/// assert!(lines("/does/not/exist".into()).unwrap_err().to_string().contains("No such file"));
+/// assert!(lines("/does/not/exist".into()).unwrap_err().to_string().contains("os error"));
 /// ```
 ///
 /// The conversion above is possible only because `Failure` does not implement `Error` itself. In

@@ -241,7 +241,7 @@ impl<F: Future<Output: Ret<K>>, K> Ret<Async<K>> for F {
     type Value = <F::Output as Ret<K>>::Value;
 
     fn into_value(self) -> Self::Value {
-        allhands_executor::local::block_on(self).into_value()
+        crate::backend::task::block_on(self).into_value()
     }
 }
 

@@ -8,18 +8,15 @@
 use std::ffi::OsString;
 use std::sync::OnceLock;
 
-use allhands_calls::command_line;
-use allhands_common::options::process::run_context;
-use allhands_os::env_snapshot;
-use allhands_session::program::SCRIPT;
-use allhands_session::{abrupt_end, libraries};
-
-use crate::elf_image::ElfImage;
+use crate::backend::process::{self, is_in_shared_library};
+use crate::backend::task;
+use crate::collected;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The paths of this binary's `#[allhands::test]` functions.
-#[linkme::distributed_slice]
-pub static TESTS: [&'static str];
+collected::list! {
+    /// The paths of this binary's `#[allhands::test]` functions.
+    pub static TESTS: [&'static str];
+}
 
 /// The command-line arguments with which a copy of this program reaches `init()`.
 static EXECUTOR_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
@@ -28,9 +25,7 @@ static EXECUTOR_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 /// of the program gets there.
 pub(crate) fn mark_initialized(arguments: impl FnOnce() -> Vec<OsString>) {
     EXECUTOR_ARGUMENTS.get_or_init(arguments);
-
-    // This reads the context now, before the program can clear its variables.
-    run_context();
+    process::read_variables();
 }
 
 /// Whether this executable has an `#[allhands::test]`.
@@ -52,24 +47,19 @@ pub(crate) fn test_arguments(path: &str) -> Vec<OsString> {
 /// # Errors
 /// The program has not called `init()`, or this process is itself an executor.
 pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
-    allhands_executor::exit_if_uninitialized_executor();
-    if allhands_executor::is_executor() {
+    process::exit_if_uninitialized_executor();
+    if task::is_running() {
         return Err(Error::new(ErrorKind::InExecutor));
     }
     let by_a_test = || TESTS.first().map(|path| test_arguments(path));
     let arguments = EXECUTOR_ARGUMENTS.get().cloned().or_else(by_a_test);
     let Some(arguments) = arguments else {
-        return Err(Error::new(match ElfImage::current() {
-            Some(_) => ErrorKind::NotInitialised,
-            None => ErrorKind::InSharedLibrary,
+        return Err(Error::new(match is_in_shared_library() {
+            false => ErrorKind::NotInitialised,
+            true => ErrorKind::InSharedLibrary,
         }));
     };
-    if SCRIPT.get().is_none() {
-        libraries::record_loaded();
-        command_line::set(&arguments);
-        env_snapshot::enable();
-        abrupt_end::watch();
-    }
+    process::prepare_for_executors(&arguments);
     Ok(arguments)
 }
 

@@ -14,13 +14,13 @@ use allhands_calls::arrays::{handles, mapping};
 use allhands_calls::context;
 use allhands_calls::outputs::collection::Collection;
 use allhands_calls::promise::referenced;
+use allhands_calls::running::program::{Callable, Program};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::function::FunctionName;
 use allhands_common::id::{BatchId, JobId};
 use allhands_common::options::BatchOptions;
-use allhands_executor::program::{Callable, Program};
 use allhands_session::program::{JOB_NAME, SCRIPT};
 use allhands_session::{kept_blob, thread};
 use serde::Serialize;
@@ -44,13 +44,13 @@ pub use crate::parallel::untyped::{
     MapValue, OtherDigest, Part, ReadAhead, UntypedCall, UntypedRun,
 };
 pub use allhands_calls::inbox::CallNumber;
+pub use allhands_calls::running::last_error::{note_failed_call, record_verbatim as note_error};
+pub use allhands_calls::running::program::{CallFn, CallStatus, Codec};
 pub use allhands_calls::{language, reads};
 pub use allhands_common::chain::chain;
 pub use allhands_common::options::CacheStep;
 pub use allhands_common::policy::Backoff;
 pub use allhands_common::wire::report::Exit;
-pub use allhands_executor::last_error::{note_failed_call, record_verbatim as note_error};
-pub use allhands_executor::program::{CallFn, CallStatus, Codec};
 pub use allhands_executor::tasks::{owning_task, retire, set_importing};
 pub use allhands_executor::{
     Stopwatch, become_template, coarse_now_ms, is_executor, note_call_time, reads as task_reads,
@@ -67,6 +67,7 @@ pub use allhands_session::warnings;
 pub use allhands_store::in_place::Copies;
 pub use allhands_store::tree::{Kind as RootKind, Selection, withhold_modules};
 
+use crate::backend::jobs::JobLink;
 use crate::cluster::{self, Cluster};
 use crate::entry_point::ThisProgram;
 use crate::error::{
@@ -90,7 +91,7 @@ use crate::source::Digest;
 /// # Errors
 /// As for [`Cluster::job`].
 pub fn collect(cluster: &Cluster, job: JobId, collection: Collection) -> Result<Job> {
-    cluster.attach(job, Some(collection))
+    Ok(Job::new(JobLink::attach(cluster.link(), job, Some(collection))?))
 }
 
 /// Returns a handle on a blob that a job of `cluster` keeps.
@@ -99,7 +100,7 @@ pub fn collect(cluster: &Cluster, job: JobId, collection: Collection) -> Result<
 /// The cluster is embedded, or this process cannot hold the blob.
 pub fn open_kept_blob(cluster: &Cluster, blob: BlobRef) -> Result<Arc<mapping::Mapping>, Cause> {
     let embedded = || Cause::Unlent { message: "an embedded cluster keeps no jobs".into() };
-    kept_blob::open(cluster.blobs().data_plane().ok_or_else(embedded)?, blob)
+    kept_blob::open(cluster.link().blobs().data_plane().ok_or_else(embedded)?, blob)
 }
 
 /// A Rust function of the extension that returns `R`, possibly under another name.
@@ -354,7 +355,7 @@ pub fn batch() -> Option<[u8; 16]> {
 /// cluster shrinks only when it is idle.
 #[expect(clippy::disallowed_methods, reason = "nothing signals a change of slots, and it is rare")]
 pub fn resize(cluster: &Cluster, slots: u32) {
-    let session = cluster.session();
+    let session = cluster.link().session();
     let begun = std::time::Instant::now();
     session.resize(slots);
     while session.slots() < slots && begun.elapsed() < Duration::from_secs(1) {
@@ -364,19 +365,21 @@ pub fn resize(cluster: &Cluster, slots: u32) {
 
 /// Whether the default cluster would accept a single call of `bytes` bytes without waiting.
 pub fn has_room_for_call(bytes: usize) -> bool {
-    cluster::default_cluster().as_ref().is_some_and(|it| it.session().has_room_for_call(bytes))
+    cluster::default_cluster()
+        .as_ref()
+        .is_some_and(|it| it.link().session().has_room_for_call(bytes))
 }
 
 /// Tells the default cluster how many single calls were made since the program asked for a result.
 pub fn set_burst(calls: usize) {
     if let Some(cluster) = cluster::default_cluster().as_ref() {
-        cluster.session().set_burst(calls);
+        cluster.link().session().set_burst(calls);
     }
 }
 
 /// The time that a message takes to the leader of `cluster` and back.
 pub fn round_trip(cluster: &Cluster) -> Duration {
-    cluster.session().round_trip()
+    cluster.link().session().round_trip()
 }
 
 /// Returns an identifier of the array's storage. Two handles on the same bytes have equal
@@ -470,7 +473,7 @@ pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
 /// Creates a [`Plan`], which tells the default cluster how many more tasks the job expects. Returns
 /// `None` without a session.
 pub fn plan() -> Option<Plan> {
-    cluster::default_cluster().as_ref().map(|cluster| cluster.session().plan())
+    cluster::default_cluster().as_ref().map(|cluster| cluster.link().session().plan())
 }
 
 /// Removes the callbacks of the default cluster, and waits until the output received so far is
@@ -478,7 +481,7 @@ pub fn plan() -> Option<Plan> {
 pub fn stop_listening() {
     let cluster = cluster::default_cluster().clone();
     if let Some(cluster) = &cluster {
-        cluster.session().listeners.shut_down();
+        cluster.link().session().listeners.shut_down();
     }
 }
 

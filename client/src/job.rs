@@ -4,33 +4,23 @@ use std::collections::HashMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allhands_calls::outputs::collection::Collection;
 use allhands_calls::promise::{Outcome, Promise, PromiseParams, ReturnType, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::segment::{FORWARDED, MERGED};
 use allhands_common::wire;
 use allhands_common::wire::client::AWAITS_COLLECTION;
-use allhands_protocol::{AttachedJob, JobKind};
-use allhands_session::detached::PlacementError;
-use allhands_session::notice::notice;
-use allhands_session::thread::JobSpec;
-use allhands_session::thread::LEADER_TIMEOUT;
 use serde::de::DeserializeOwned;
 
+use crate::backend::jobs::JobLink;
 use crate::cluster::Cluster;
-use crate::error::job_request_error;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::execution::delivery::ClusterKeepAlive;
 use crate::execution::type_probe::{self, TypeKind};
 use crate::execution::{Execution, UntypedExecution};
 use crate::progress::Progress;
-
-/// How long dropping a [`Detached`] waits for the cluster to take over the job.
-const DROP_HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A job that continues after this process has ended. See [`Cluster::detached`].
 ///
@@ -52,14 +42,14 @@ const DROP_HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 #[must_use = "submit calls to the job, then call `leave` to let it run without this program"]
 pub struct Detached {
     cluster: Cluster,
-    job: JobId,
+    job: JobLink,
     left: bool,
 }
 
 impl Detached {
     /// The job's id, for [`Cluster::job`] and `allhands job`.
     pub const fn id(&self) -> JobId {
-        self.job
+        self.job.id()
     }
 
     /// Waits until the job no longer needs this process, and returns the job's id.
@@ -73,29 +63,8 @@ impl Detached {
     /// workers cannot keep.
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
-        while let Some(_coming) = self.wait_for_handover(LEADER_TIMEOUT)? {
-            // Keep waiting only while a leader is reachable, because only a leader can report that
-            // a transfer has failed.
-            self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(job_request_error)?;
-        }
-        Ok(self.job)
-    }
-
-    /// Waits until the cluster no longer needs this process. Returns `Ok(Some(error))` if transfers
-    /// to workers are still running after `timeout`.
-    fn wait_for_handover(&self, timeout: Duration) -> Result<Option<Error>> {
-        let job = self.job;
-        let session = self.cluster.session();
-        let committed = session.wait_committed(timeout);
-        committed.map_err(|calls| Error::new(ErrorKind::Uncommitted { job, calls }))?;
-        session.wait_for_program_stored(timeout).map_err(job_request_error)?;
-        let unplaced = |blobs| Error::new(ErrorKind::Unplaced { job, blobs });
-        match session.wait_for_blobs_stored(timeout) {
-            Ok(()) => Ok(None),
-            Err(PlacementError::InTransit(blobs)) => Ok(Some(unplaced(blobs))),
-            Err(PlacementError::Stuck(blobs)) => Err(unplaced(blobs)),
-            Err(PlacementError::Unknown(why)) => Err(job_request_error(why)),
-        }
+        self.job.hand_over()?;
+        Ok(self.id())
     }
 }
 
@@ -109,24 +78,8 @@ impl Deref for Detached {
 
 impl Drop for Detached {
     fn drop(&mut self) {
-        if !self.left
-            && let Err(error) | Ok(Some(error)) = self.wait_for_handover(DROP_HANDOVER_TIMEOUT)
-        {
-            notice(error.to_string());
-            allhands_os::exit_status::fail_at_exit();
-        }
-    }
-}
-
-/// Does for each detached job of this process what dropping its [`Detached`] does.
-pub(crate) fn hand_over_all() {
-    for cluster in Cluster::all() {
-        let session = cluster.session();
-        if matches!(session.job_kind(), JobKind::Detached { .. })
-            && !session.has_ended()
-            && let Ok(opened) = session.wait_for_job_open(Duration::ZERO)
-        {
-            drop(Detached { cluster, job: opened.job, left: false });
+        if !self.left {
+            self.job.hand_over_or_fail();
         }
     }
 }
@@ -149,7 +102,7 @@ pub(crate) fn hand_over_all() {
 #[derive(Debug)]
 pub struct Job {
     cluster: Cluster,
-    job: AttachedJob,
+    job: JobLink,
     /// The return type of each batch's function.
     returns: HashMap<BatchId, ReturnType>,
     attached: Instant,
@@ -170,18 +123,29 @@ pub struct JobBatch {
 }
 
 impl Job {
+    pub(crate) fn new(job: JobLink) -> Self {
+        let returned = |batch: &wire::client::JobBatch| ReturnType {
+            name: batch.return_type.as_str().into(),
+            shape_hash: batch.shape_hash,
+        };
+        let returns = job.batches().iter().map(|batch| (batch.batch, returned(batch))).collect();
+
+        let cluster = Cluster::from_link(job.link().clone());
+        Self { cluster, job, returns, attached: Instant::now() }
+    }
+
     pub const fn id(&self) -> JobId {
-        self.job.job
+        self.job.id()
     }
 
     /// The name that the job was opened with.
     pub fn name(&self) -> &str {
-        &self.job.name
+        self.job.name()
     }
 
     /// The job's batches, in the order of their opening. Calls made by tasks are not included.
     pub fn batches(&self) -> impl Iterator<Item = JobBatch> + '_ {
-        let batches = self.job.batches.iter();
+        let batches = self.job.batches().iter();
         batches.map(|batch| JobBatch {
             id: batch.batch,
             name: batch.name.clone(),
@@ -196,8 +160,7 @@ impl Job {
     /// # Errors
     /// No leader has answered within 30 s, or the session has ended.
     pub fn progress(&self) -> Result<Progress> {
-        let summary =
-            self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(job_request_error)?;
+        let summary = self.job.summary()?;
         Ok(Progress {
             done: summary.ended,
             failed: summary.failed,
@@ -241,7 +204,7 @@ impl Job {
         mut which: impl FnMut(&JobBatch) -> bool,
     ) -> Results<'_, R> {
         let chosen = self.batches().filter(|batch| which(batch));
-        self.cluster.session().read_batches(chosen.map(|batch| (batch.id, batch.tasks)));
+        self.job.read_batches(chosen.map(|batch| (batch.id, batch.tasks)));
         let follows_executions = type_probe::classify::<R>() == TypeKind::Value;
         Results { job: self, follows_executions, result_type: PhantomData }
     }
@@ -249,7 +212,7 @@ impl Job {
     /// Cancels the job, without waiting. Its unfinished tasks end as
     /// [`Cancelled`](crate::Cause::Cancelled).
     pub fn cancel(&self, reason: impl Into<String>) {
-        self.cluster.session().cancel_job(reason.into());
+        self.cluster.cancel(reason);
     }
 
     fn new_execution<R>(
@@ -260,8 +223,8 @@ impl Job {
     ) -> Execution<R> {
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow },
-            cluster: self.cluster.blobs().cluster(),
-            source: Arc::clone(self.cluster.session()) as _,
+            cluster: self.cluster.link().id(),
+            source: self.cluster.link().caller(),
             function: None,
             return_type: self.returns.get(&task.batch).cloned(),
             parent: None,
@@ -302,7 +265,7 @@ impl<R: DeserializeOwned> Iterator for Results<'_, R> {
     /// Waits for the next task to end, without a time limit. If the cluster becomes unavailable,
     /// each remaining task is yielded with that error.
     fn next(&mut self) -> Option<Self::Item> {
-        let (task, settled) = self.job.cluster.session().next_job_outcome()?;
+        let (task, settled) = self.job.job.next_outcome()?;
         let tag = match &settled {
             Settled::Outcome(Outcome { tag, .. }) => Some(*tag),
             Settled::Ended(_) | Settled::NoSession => None,
@@ -319,7 +282,7 @@ impl<R: DeserializeOwned> Iterator for Results<'_, R> {
 
 impl<R> Drop for Results<'_, R> {
     fn drop(&mut self) {
-        self.job.cluster.session().stop_reading();
+        self.job.job.stop_reading();
     }
 }
 
@@ -367,10 +330,8 @@ impl Cluster {
     }
 
     fn open_detached(&self, name: String, retention_ms: u64) -> Result<Detached> {
-        let job_kind = JobKind::Detached { retention_ms };
-        let spec = JobSpec { name: Some(name), job_kind, collection: None };
-        let (cluster, opened) = self.open_job_session(spec)?;
-        Ok(Detached { cluster, job: opened.job, left: false })
+        let job = JobLink::open(self.link(), name, retention_ms)?;
+        Ok(Detached { cluster: Self::from_link(job.link().clone()), job, left: false })
     }
 
     /// Attaches to a [detached](Self::detached) job, to see its progress, take its results or
@@ -382,27 +343,7 @@ impl Cluster {
     /// The cluster is embedded, this identity has no such job, the job's retention has passed,
     /// another process is attached, or no leader has answered.
     pub fn job(&self, id: JobId) -> Result<Job> {
-        self.attach(id, None)
-    }
-
-    /// With a `collection`, the job is a whole program, and that says where its files may go.
-    pub(crate) fn attach(&self, id: JobId, collection: Option<Collection>) -> Result<Job> {
-        let spec = JobSpec { name: None, job_kind: JobKind::Attach(id), collection };
-        let (cluster, job) = self.open_job_session(spec)?;
-        let batch = job.batches.iter();
-        let returned = |batch: &wire::client::JobBatch| ReturnType {
-            name: batch.return_type.as_str().into(),
-            shape_hash: batch.shape_hash,
-        };
-        let returns = batch.map(|batch| (batch.batch, returned(batch))).collect();
-        Ok(Job { cluster, job, returns, attached: Instant::now() })
-    }
-
-    /// Opens a separate session with this cluster, and waits until its job is created or attached.
-    fn open_job_session(&self, spec: JobSpec) -> Result<(Self, AttachedJob)> {
-        let cluster = self.open_session(spec)?;
-        let job = cluster.session().wait_for_job_open(LEADER_TIMEOUT).map_err(job_request_error)?;
-        Ok((cluster, job))
+        Ok(JobLink::attach(self.link(), id, None).map(Job::new)?)
     }
 }
 

@@ -40,15 +40,33 @@
 //! | log, report progress or notice a cancellation in a task | [`context()`] |
 //! | handle errors | [`Error`], [`RunError`], [`TaskError`], [`Failure`] |
 //!
+//! # macOS and Windows
+//!
+//! There, and on Linux with `--cfg allhands_threads`, calls run on the program's own threads. Nothing
+//! is cached, and what needs other processes gives an error.
+//!
 //! # Features
 //!
 //! * `embedded` (default): a cluster inside the program, used when `ALLHANDS_CLUSTER` is not set.
 //! * `ndarray`: views of shared arrays.
 //! * `npy`: reading and writing NumPy's `.npy` files.
 
+#![cfg_attr(
+    allhands_threads,
+    expect(
+        dead_code,
+        unreachable_pub,
+        unused_imports,
+        reason = "only `interpreter` uses some items"
+    )
+)]
+
+mod backend;
 mod callbacks;
 mod cluster;
+mod collected;
 mod context;
+#[cfg(not(allhands_threads))]
 mod elf_image;
 mod entry_point;
 mod env_settings;
@@ -59,6 +77,7 @@ mod failure;
 mod function;
 mod indices;
 mod init_check;
+#[cfg(not(allhands_threads))]
 #[doc(hidden)]
 pub mod interpreter;
 pub mod iter;
@@ -72,6 +91,7 @@ mod prepare;
 mod progress;
 mod shared;
 mod source;
+#[cfg(not(allhands_threads))]
 mod statics;
 mod task_ref;
 mod unblock;
@@ -187,6 +207,7 @@ pub mod executor {
 /// Items that the macros' output refers to. Not part of the API.
 #[doc(hidden)]
 pub mod __private {
+    pub use crate::__add_to_list as add_to_list;
     pub use crate::cluster::TestCluster;
     pub use crate::entry_point::{Known, Returned, Unknown, enter_main, enter_test};
     pub use crate::execution::Fallible;
@@ -205,10 +226,13 @@ pub mod __private {
     pub use crate::uncacheable::{Handles, IsHandle};
     pub use allhands_common::policy::{Backoff, EqualCalls};
     pub use allhands_macros::capture_in;
-    pub use linkme;
     pub use serde::Serialize;
     pub use serde::de::DeserializeOwned;
     pub use std::borrow::Cow;
+
+    pub mod lists {
+        pub use crate::collected::*;
+    }
 
     pub mod captures {
         pub use crate::iter::captures::{List, ListCopy, ListOther, ListReference, Variable};

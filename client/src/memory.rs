@@ -7,8 +7,8 @@ use std::time::Duration;
 use allhands_common::caching::{
     CacheLimits, CacheRequest, CacheResponse, CacheSelection, CachedFunction, CachedResult, Caching,
 };
-use allhands_session::thread::LEADER_TIMEOUT;
 
+use crate::backend::LEADER_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
 use crate::function::call::{CacheValidator, MemoryCacheSettings, ceil_millis};
@@ -196,9 +196,9 @@ impl Memory {
 
     fn query_cache(&self, request: CacheRequest) -> Result<CacheResponse> {
         if !matches!(request, CacheRequest::Find(_)) {
-            self.cluster.session().record_cache_hits();
+            self.cluster.link().record_cache_hits();
         }
-        Ok(self.cluster.session().query_cache(request, LEADER_TIMEOUT)?)
+        Ok(self.cluster.link().query_cache(request, LEADER_TIMEOUT)?)
     }
 }
 

@@ -5,7 +5,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use allhands_executor::tasks;
+use crate::backend::task;
 
 /// The program spends as much again on the same values, and there are several executors. So by now
 /// it has lost a few seconds.
@@ -71,8 +71,8 @@ impl Stopwatch {
         total += time;
         let is_due = all.moving > MOVING_TIME_MIN.max(total / 2) && moving > time / 2;
         OF_ALL_LOOPS.set((!is_due).then_some((all, total)));
-        if is_due && let Some(token) = tasks::current_token() {
-            token.warn("overhead", &self.task.advice(token.label(), all, total));
+        if is_due {
+            task::warn("overhead", |place| self.task.advice(place, all, total));
         }
     }
 }

@@ -27,7 +27,7 @@ pub(crate) mod shape;
 pub(crate) mod skipped;
 mod text;
 
-pub use allhands_executor::program::Codec;
+pub use allhands_calls::running::program::Codec;
 pub(crate) use arc_cache::{clear_decoded, read as read_argument};
 pub use arg::{Arg, to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task};
 pub use arguments::ArgWriter;

@@ -9,13 +9,12 @@ use std::sync::{Arc, OnceLock};
 
 use allhands_common::function::FunctionName;
 use allhands_common::sorted::SortedMap;
-use allhands_os::sync::Mutex;
-use allhands_session::thread::random_id;
+use allhands_portable::sync::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
-use crate::elf_image::ElfImage;
+use crate::backend::process::{is_in_shared_library, random_id};
 use crate::error::NotInExecutable;
-use crate::function::entry::Entry;
+use crate::function::entry::{Entry, in_process};
 use crate::function::items::{WrapperOf, wrapper_entry};
 use crate::function::{NoCapture, Value, refusals};
 use crate::payload::{Codec, canonical, encode};
@@ -133,24 +132,14 @@ fn kept_slot<T: Send + Sync + 'static>(offset: u64, id: Id, siblings: usize) -> 
     slot
 }
 
-/// The entries that a shared library has encoded, by their addresses. Its loops run only in this
-/// process, under `n_jobs(1)`.
-static LIBRARY_ENTRIES: Mutex<SortedMap<u64, &Entry>> = Mutex::new(SortedMap::new());
-
 fn offset_of(entry: &'static Entry) -> Result<u64, NotInExecutable> {
-    if ElfImage::current().is_some() {
-        return Ok(entry.name()?.offset);
-    }
-    let address = std::ptr::from_ref(entry).addr() as u64;
-    LIBRARY_ENTRIES.lock().insert(address, entry);
-    Ok(address)
+    let name = if is_in_shared_library() { in_process::name_of(entry) } else { entry.name() };
+    Ok(name?.offset)
 }
 
 fn entry_at(offset: u64) -> Option<&'static Entry> {
-    if ElfImage::current().is_some() {
-        return Entry::resolve(FunctionName { module: 0, offset }).ok();
-    }
-    LIBRARY_ENTRIES.lock().get(&offset).copied()
+    let name = FunctionName { module: 0, offset };
+    if is_in_shared_library() { in_process::find(name) } else { Entry::resolve(name).ok() }
 }
 
 #[derive(Serialize, Deserialize)]

@@ -16,9 +16,9 @@ use allhands_calls::writer::{
 };
 use allhands_common::id::ClusterId;
 use allhands_common::limit::DEPENDENCIES_MAX;
-use allhands_executor::calls;
 
 use self::offload::OffloadedArguments;
+use crate::backend::task;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, RunFailure};
 use crate::function::call::Call;
@@ -26,7 +26,7 @@ use crate::function::call::Call;
 /// Returns the object that calls are sent through: the session with `cluster` or, given `None`, the
 /// worker that runs this thread's task.
 pub(crate) fn caller_of(cluster: Option<&Cluster>) -> Arc<dyn Caller> {
-    cluster.map_or_else(calls::caller, |cluster| Arc::clone(cluster.session()) as _)
+    cluster.map_or_else(task::caller, |cluster| cluster.link().caller())
 }
 
 /// A call that can be sent.
@@ -57,7 +57,7 @@ impl<'a> PreparedCall<'a> {
         check_dependencies(call, cluster).map_err(RunFailure::Cluster)?;
         if let Some(cluster) = cluster {
             let passed_on = call.dependencies().iter().map(|it| it.promise.awaited().task);
-            passed_on.for_each(|task| cluster.session().note_passed_on(task));
+            passed_on.for_each(|task| cluster.link().note_passed_on(task));
         }
 
         let offloaded = match cluster {
@@ -86,7 +86,7 @@ impl<'a> PreparedCall<'a> {
             });
         }
         // A task cannot know whether its cluster is embedded.
-        let is_remote = cluster.is_none_or(|cluster| cluster.blobs().data_plane().is_some());
+        let is_remote = cluster.is_none_or(|cluster| !cluster.is_embedded());
         let chunk_needs =
             is_remote.then(|| ChunkNeeds::from_arguments(call.arrays(), offloaded.blob_refs()));
         let arrays = mappings.map(|mapping| Arc::clone(mapping) as KeepAlive);
@@ -122,7 +122,7 @@ fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Erro
             limit: DEPENDENCIES_MAX,
         }));
     }
-    let Some(ours) = cluster.map(|cluster| cluster.blobs().cluster()) else { return Ok(()) };
+    let Some(ours) = cluster.map(|cluster| cluster.link().id()) else { return Ok(()) };
     for named in call.dependencies() {
         let theirs = named.promise.cluster();
         if theirs != ours && theirs != ClusterId::default() {
@@ -142,10 +142,10 @@ fn store_call_data<'a>(
     provided: &KeepAlives,
 ) -> Result<OffloadedArguments<'a>, Error> {
     let mut new = call.arrays().iter().filter(|named| !provided.last_call_uses(&named.mapping));
-    new.try_for_each(|named| cluster.blobs().share_with_workers(&named.mapping))?;
-    let offloaded = offloader.offload(cluster.blobs(), &call.arguments, call.entry)?;
+    new.try_for_each(|named| cluster.link().share_array(&named.mapping))?;
+    let offloaded = offloader.offload(cluster.link(), &call.arguments, call.entry)?;
     let large: Vec<_> = offloaded.blob_refs().collect();
-    cluster.session().persist_blobs(call.arrays(), (&large, &offloaded.keep_alives))?;
+    cluster.link().persist_blobs(call.arrays(), (&large, &offloaded.keep_alives))?;
     Ok(offloaded)
 }
 

@@ -31,10 +31,10 @@ use std::sync::{Arc, OnceLock};
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::arrays::task;
 use allhands_calls::context;
+use allhands_calls::platform::FileInPlace;
+use allhands_calls::platform::Map;
 use allhands_common::blob::Content;
 use allhands_common::failure::Cause;
-use allhands_store::in_place::FileInPlace;
-use allhands_store::map::Map;
 use bytemuck::Pod;
 
 pub use self::mutable::SharedMut;

@@ -6,8 +6,8 @@ fn main() {
     let target = |key| std::env::var(format!("CARGO_CFG_TARGET_{key}")).unwrap_or_default();
     if target("OS") != "linux" || target("POINTER_WIDTH") != "64" {
         println!(
-            "cargo::error=allhands runs only on 64-bit Linux: on macOS or Windows, work in its dev container \
-             (.devcontainer), or in WSL 2"
+            "cargo::error=the command and the Python package of allhands run only on 64-bit Linux: on \
+             macOS or Windows, work in its dev container (.devcontainer), or in WSL 2"
         );
     }
 }

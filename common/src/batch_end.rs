@@ -38,4 +38,6 @@ pub enum BatchEnd {
     Closed,
     /// The batch was submitted by a task that cannot wait for it. The string says why.
     TaskCannotWait(String),
+    /// The batch has the option that is named, which the program's threads cannot meet.
+    BeyondThreads(String),
 }

@@ -68,9 +68,10 @@ pub(crate) fn expand_test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens
     let path = quote!(::core::concat!(::core::module_path!(), "::", #name));
     let private = quote!(#krate::__private);
     let enter = quote! {
-        #[#private::linkme::distributed_slice(#private::TESTS)]
-        #[linkme(crate = #private::linkme)]
-        static __ALLHANDS_TEST: &str = #path;
+        #private::add_to_list! {
+            #private::TESTS,
+            static __ALLHANDS_TEST: &str = #path;
+        }
         let _cluster = #private::enter_test(__ALLHANDS_TEST, #is_from_env);
     };
     let outer = quote!(#[::core::prelude::v1::test] #(#outer)*);
@@ -196,9 +197,10 @@ mod tests {
             #[::core::prelude::v1::test]
             #[should_panic]
             fn t() {
-                #[a::b::__private::linkme::distributed_slice(a::b::__private::TESTS)]
-                #[linkme(crate = a::b::__private::linkme)]
-                static __ALLHANDS_TEST: &str = ::core::concat!(::core::module_path!(), "::", "t");
+                a::b::__private::add_to_list! {
+                    a::b::__private::TESTS,
+                    static __ALLHANDS_TEST: &str = ::core::concat!(::core::module_path!(), "::", "t");
+                }
                 let _cluster = a::b::__private::enter_test(__ALLHANDS_TEST, true);
                 fn __t() { body() }
                 __t()

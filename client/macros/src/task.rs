@@ -126,19 +126,20 @@ impl TaskGenerator<'_> {
                 const DIGEST: #private::Digest = #digest;
             }
 
-            #[#private::linkme::distributed_slice(#private::TASKS)]
-            #[linkme(crate = #private::linkme)]
-            static __ALLHANDS_TASK: #private::Task = #private::Task {
-                name: #full_name,
-                digest: <#name as #private::Source>::DIGEST,
-                library: #library,
-                options: #options,
-                caching: #caching,
-                wait: #wait,
-                path: ::core::any::type_name::<#name>,
-                functions: &[#function],
-                begin: #begin,
-            };
+            #private::add_to_list! {
+                #private::TASKS,
+                static __ALLHANDS_TASK: #private::Task = #private::Task {
+                    name: #full_name,
+                    digest: <#name as #private::Source>::DIGEST,
+                    library: #library,
+                    options: #options,
+                    caching: #caching,
+                    wait: #wait,
+                    path: ::core::any::type_name::<#name>,
+                    functions: &[#function],
+                    begin: #begin,
+                };
+            }
         }
     }
 

@@ -36,7 +36,6 @@ pub mod lineage;
 pub mod link;
 pub mod listeners;
 
-pub mod notice;
 pub mod old_coordinators;
 mod originals;
 pub mod outputs;
@@ -85,6 +84,7 @@ use allhands_variables::ALLHANDS_CACHE;
 use tokio::sync::{Notify, mpsc, watch};
 
 pub use allhands_calls::error::NoLink;
+pub use allhands_calls::notice;
 use allhands_common::batch_end::BatchEnd;
 use allhands_protocol::{Event, JobKind, WorkerLinkId};
 use cache_requests::CacheRequests;

@@ -7,27 +7,20 @@ mod events;
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use allhands_calls::caller_span::CallerSpan;
 use allhands_calls::event::Event;
+use allhands_calls::task_log::{QUEUED_NOTES_MAX, TASK_TARGET, emit_log_line, start_listener};
 use allhands_common::id::TaskId;
-use allhands_common::log_level::Level;
 use allhands_common::wire::note::{Line, Note, PRINTED_FIELD, TELLS_OF_LOSS, TaskMessage};
 use allhands_os::exit_status::fail_at_exit;
 use allhands_os::printer::{Piece, Printer};
 use allhands_os::sync::Mutex;
 
 pub(crate) use self::events::is_wanted;
-
-/// The maximum number of notes queued for one callback, or for the printer. Further ones from
-/// the leader are dropped. It has room for a burst that the leader lets through.
-const QUEUED_NOTES_MAX: usize = 8192;
-
-/// The target of the lines that have none of their own.
-const TASK_TARGET: &str = "allhands::task";
 
 const DROPS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -80,9 +73,7 @@ impl Listeners {
     /// # Errors
     /// The thread cannot be started.
     pub fn add(&self, callback: impl FnMut(Note) + Send + 'static) -> io::Result<()> {
-        let (sender, receiver) = sync_channel(QUEUED_NOTES_MAX);
-        let listen = move || receiver.into_iter().for_each(callback);
-        std::thread::Builder::new().name("allhands-listen".into()).spawn(listen)?;
+        let sender = start_listener(callback)?;
         self.callbacks.lock().push(sender);
         Ok(())
     }
@@ -234,17 +225,6 @@ fn log_notes(notes: &mut [Note]) {
             spans.close_all();
             emit_log_line(line, &format_args!("{}: {line}", note.task));
         }
-    }
-}
-
-/// Emits a task's log line as a `tracing` event.
-pub fn emit_log_line(line: &Line, text: &std::fmt::Arguments<'_>) {
-    match line.level {
-        Level::Error => tracing::error!(target: TASK_TARGET, "{text}"),
-        Level::Warn => tracing::warn!(target: TASK_TARGET, "{text}"),
-        Level::Info => tracing::info!(target: TASK_TARGET, "{text}"),
-        Level::Debug => tracing::debug!(target: TASK_TARGET, "{text}"),
-        Level::Trace => tracing::trace!(target: TASK_TARGET, "{text}"),
     }
 }
 

@@ -16,7 +16,6 @@ mod holding;
 mod open_batches;
 mod requested;
 mod resident;
-mod unobserved;
 mod wanted;
 
 use std::collections::BTreeMap;
@@ -47,9 +46,10 @@ use batch::KeptBatch;
 use bytes::Bytes;
 
 use self::resident::UnfetchedValues;
-use self::unobserved::{ReadFlag, UnobservedFailures};
 use super::Session;
 use crate::notice::notice;
+use crate::thread::report_failures_at_exit;
+use allhands_calls::unobserved::{ReadFlag, UnobservedFailures};
 
 pub(super) use batch::copy_or_share;
 use holding::Holding;
@@ -443,7 +443,7 @@ impl Session {
         let mut arrived = batch.record_outcomes(id, range, segment, &arrays);
         let excused: Vec<TaskRange> = batch.excused.intersection(range).collect();
         let is_awaited = table.record_ended_calls(range.len() as usize);
-        table.unobserved_failures.record(first, segment, &excused);
+        table.unobserved_failures.record(first, segment, &excused, report_failures_at_exit);
         let events = table.events.len();
         table.events.append(&mut arrived.drop_events);
         for (promise, settled) in &arrived.to_settle {
@@ -472,7 +472,12 @@ impl Session {
         flag_of: impl Fn(u32) -> Option<ReadFlag>,
     ) {
         if segment.tag_ranges().any(|(tag, _)| tag == ERROR) {
-            self.submits.table().unobserved_failures.record_faults(first, segment, flag_of);
+            self.submits.table().unobserved_failures.record_faults(
+                first,
+                segment,
+                flag_of,
+                report_failures_at_exit,
+            );
         }
     }
 
@@ -491,7 +496,7 @@ impl Session {
             if first { (batch.task_count - batch.ended_tasks) as usize } else { 0 };
         let uncancelled = if first { batch.count_running() } else { 0 };
         let ended = batch.end();
-        table.unobserved_failures.record_end(id, uncancelled, end);
+        table.unobserved_failures.record_end(id, uncancelled, end, report_failures_at_exit);
         table.unfinished_batches -= usize::from(first);
         table.uncommitted_calls -= ended.committed.call_count;
         table.uncommitted_bytes -= ended.committed.argument_bytes;

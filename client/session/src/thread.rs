@@ -209,13 +209,9 @@ impl RunningSession {
 
     fn report_unobserved_failures(&self) {
         let failures = self.session.take_unobserved_failures();
-        let Some((calls, first)) = failures.count_and_first() else { return };
+        let Some(text) = failures.summary() else { return };
 
-        let fault = failures.fatal_fault();
-        let first = fault.unwrap_or(&first);
-        let text = format!("calls that failed and were never awaited: {calls}; the first: {first}");
-
-        if fault.is_some() || self.session.is_strict() {
+        if failures.fatal_fault().is_some() || self.session.is_strict() {
             exit_status::fail_at_exit();
             plan::fail_instead_of_succeeding(&text);
         }

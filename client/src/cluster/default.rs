@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_portable::sync::{Mutex, MutexGuard};
 use allhands_variables::ALLHANDS_CLUSTER;
 
 use super::Cluster;
@@ -53,7 +53,7 @@ impl DefaultCluster {
     /// Returns the cluster, which it starts or joins if necessary.
     pub(super) fn get(&self, lease: Option<Duration>) -> Result<Cluster> {
         let mut place = self.lock();
-        if let Some(cluster) = place.as_ref().filter(|cluster| !cluster.session().has_ended()) {
+        if let Some(cluster) = place.as_ref().filter(|cluster| !cluster.link().has_ended()) {
             return Ok(cluster.clone());
         }
 

@@ -2,16 +2,8 @@
 
 use std::path::PathBuf;
 
-use allhands_calls::error::Error as ClusterError;
-use allhands_common::id::ClusterId;
-use allhands_common::limit::CACHE_BYTES_DEFAULT;
-use allhands_common::net::host_port::cache_directory;
-use allhands_os::machine;
-use allhands_session::EmbeddedConfig;
-use allhands_session::thread::LEADER_TIMEOUT;
-use allhands_session::thread::{ClusterLocation, SessionTimeouts, random_id, start};
-
 use super::{Cluster, DefaultCluster};
+use crate::backend::{Embedded, Link};
 use crate::error::Result;
 use crate::init_check;
 
@@ -58,19 +50,12 @@ impl EmbeddedBuilder {
     /// The cluster cannot be started, or `init()` was not called.
     pub fn start(self) -> Result<Cluster> {
         let executor_arguments = init_check::executor_arguments()?;
-        let slots = self.slots.unwrap_or_else(machine::cores);
-        let cluster = ClusterId(random_id().map_err(ClusterError::thread)?);
-        let is_lasting = !DefaultCluster::current().is_isolated();
-        let config = EmbeddedConfig {
-            cluster,
-            slots,
-            executor_arguments,
-            cache_dir: self.cache.or_else(|| is_lasting.then(cache_directory)),
-            cache_bytes: self.cache_bytes.unwrap_or(CACHE_BYTES_DEFAULT),
+        let settings = Embedded {
+            slots: self.slots,
+            cache_directory: self.cache,
+            is_cache_lasting: !DefaultCluster::current().is_isolated(),
+            cache_bytes: self.cache_bytes,
         };
-        let running = start(ClusterLocation::Embedded(config), SessionTimeouts::default())?;
-        // The embedded coordinator leads from the start. Its first message reports the slots.
-        _ = running.session.wait_attached(LEADER_TIMEOUT);
-        Ok(Cluster::from_session(running))
+        Ok(Cluster(Link::embedded(settings, executor_arguments)?))
     }
 }

@@ -106,13 +106,11 @@ pub(super) fn cached_values<'a, T: DeserializeOwned>(
 #[expect(clippy::result_large_err, reason = "it is no error, and is sent at once")]
 pub(super) fn find_cached(call: Call, cluster: &Cluster) -> Result<UntypedExecution, Call> {
     let key = call.arguments.cache_key();
-    let session = cluster.session();
-    let cluster_id = cluster.blobs().cluster();
-    let found =
-        key.and_then(|key| session.find_cached(cluster_id, call.cache_read_settings()?, &key));
+    let cluster_id = cluster.link().id();
+    let found = key.and_then(|key| cluster.link().find_cached(call.cache_read_settings()?, &key));
     let Some(cached_outcome) = found else { return Err(call) };
     let function = call.entry;
-    let home = Arc::clone(cluster.session());
+    let home = cluster.link().caller();
     let cluster = cluster.clone();
     let submitted_promise = OnceLock::new();
     let keep_alive = ClusterKeepAlive::new(cluster.clone());

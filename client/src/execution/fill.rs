@@ -4,10 +4,9 @@
 use std::borrow::Cow;
 
 use allhands_calls::promise::referenced::ReferencedExecution;
-use allhands_common::codec;
+use allhands_calls::running::stand_ins::{self, damaged};
 use allhands_common::execution::{ArgumentRecipe, Awaited, DependencyKind, StandIn};
-use allhands_common::failure::{Cause, Failed};
-use allhands_common::segment::{DONE, ERROR, FAILED};
+use allhands_common::failure::Cause;
 use allhands_common::sorted::SortedMap;
 
 use super::UntypedExecution;
@@ -83,11 +82,6 @@ fn resolve_stand_in(
     needs: &[ReferencedExecution],
     place: usize,
 ) -> Result<Vec<u8>, Cause> {
-    let damaged = || Cause::Program {
-        message: "an argument's reference to another task's result is invalid; this is a bug in \
-             allhands"
-            .into(),
-    };
     let Some(StandIn::Outcomes(ArgumentRecipe { builder, tasks, .. })) =
         StandIn::from_bytes(string)
     else {
@@ -102,14 +96,7 @@ fn resolve_stand_in(
     for task in tasks {
         strings.push(wait_encoded_outcome(by_task.get(&task).ok_or_else(damaged)?)?);
     }
-    let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
-    let mut out = Vec::new();
-    match (entry.call())(codec, &strings, &mut out) {
-        CallStatus::BadArgument { message, .. } => {
-            Err(Cause::BadArgument { position: u8::try_from(place).unwrap_or(u8::MAX), message })
-        }
-        _ => Ok(out),
-    }
+    stand_ins::build_argument(entry.call(), codec, &strings, place)
 }
 
 /// Waits for an execution, and returns its outcome as a conversion reads it: a codec byte, then the
@@ -123,23 +110,6 @@ fn wait_encoded_outcome(dependency: &ReferencedExecution) -> Result<Vec<u8>, Cau
     })?;
     let (tag, codec, value) = read.map_err(|why| failed(why.to_string()))?;
     let bytes = value.bytes();
-    match tag {
-        DONE => {}
-        FAILED if dependency.dependency_kind == DependencyKind::ValueOrErr => {}
-        FAILED => return Err(failed("returned an error".into())),
-        ERROR => {
-            let cause = codec::decode::<Failed>(bytes).map(|failed| failed.cause);
-            return Err(match cause {
-                Ok(cause @ Cause::DependencyFailed { .. }) => cause,
-                Ok(cause) => failed(cause.to_string()),
-                Err(error) => failed(error.to_string()),
-            });
-        }
-        _ => {
-            return Err(failed(
-                "returned a result that this release of allhands cannot read".into(),
-            ));
-        }
-    }
+    stand_ins::check_outcome((root, dependency.dependency_kind), tag, bytes, || None)?;
     Ok([&[codec][..], bytes].concat())
 }

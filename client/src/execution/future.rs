@@ -5,11 +5,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use allhands_executor::tasks::AwaitGuard;
 use serde::de::DeserializeOwned;
 
+use super::Execution;
 use super::outcome::{pending_outcome, wait_error_kind};
-use super::{Execution, delivery};
+use crate::backend::task;
+use crate::backend::task::AwaitGuard;
 use crate::error::TaskError;
 
 /// The future of an [`Execution`]'s result. Dropping it does not cancel the execution.
@@ -47,7 +48,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
         self.was_polled = true;
         let Self { of, awaiting, .. } = &mut *self;
         if pending_outcome(of.untyped.promise()).is_some() {
-            match delivery::will_poll_again() {
+            match task::will_poll_again() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),
                 Err(error) => {
@@ -65,7 +66,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
             *awaiting = None;
             return self.poll(context);
         } else if awaiting.is_none() {
-            *awaiting = delivery::register_await([of.untyped.promise()].into_iter());
+            *awaiting = task::register_await([of.untyped.promise()].into_iter());
         }
         result.map_or(Poll::Pending, Poll::Ready)
     }

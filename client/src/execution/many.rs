@@ -9,15 +9,17 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::promise::wait_cell::{Listener, Waiter};
 use allhands_calls::promise::{Promise, Settled};
+use allhands_calls::running::TaskCallError;
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
-use allhands_executor::tasks::{AwaitGuard, TaskCallError};
-use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_portable::sync::{Mutex, MutexGuard};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
+use super::Execution;
 use super::outcome::{block_until, pending_outcomes, wait_error_kind};
-use super::{Execution, delivery};
+use crate::backend::task;
+use crate::backend::task::AwaitGuard;
 use crate::cluster::Cluster;
 use crate::error::{Result as ClusterResult, RunError, TaskError, TaskErrorKind};
 use crate::function::delayed::Delayed;
@@ -378,10 +380,10 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
         if let Some(next) = self.poll(context.waker()) {
             return Poll::Ready(next);
         }
-        match delivery::will_poll_again() {
+        match task::will_poll_again() {
             Ok(true) => {
                 if self.awaiting.is_none() {
-                    self.awaiting = delivery::register_await(
+                    self.awaiting = task::register_await(
                         self.executions.iter().map(|one| one.untyped.promise()),
                     );
                 }

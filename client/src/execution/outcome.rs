@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task::catch_lost_blob;
 use allhands_calls::language;
+use allhands_calls::platform::Map;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{
     FetchedValue, Outcome, Promise, ResultReference, ReturnType, Settled, outer,
 };
+use allhands_calls::running::TaskCallError;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
@@ -20,14 +22,13 @@ use allhands_common::resident::ResidentRef;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, RESIDENT, STORED, Segment,
 };
-use allhands_executor::tasks::TaskCallError;
-use allhands_store::map::Map;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::delivery;
 use super::reading::{Reading, poll_latest_outcome};
 use super::{Execution, UntypedExecution, type_probe};
+use crate::backend::task;
 use crate::error::{TaskError, TaskErrorKind, batch_end_error};
 use crate::function::entry::EXECUTION_TYPE_PREFIX;
 use crate::function::entry::{self, Entry};
@@ -186,7 +187,7 @@ pub(super) fn block_until<T>(
             if let Some(value) = poll(waker) {
                 return Ok(Some(value));
             }
-            if !delivery::park(signal, &mut open, deadline)? {
+            if !task::park(signal, &mut open, deadline)? {
                 return Ok(poll(waker));
             }
         }
@@ -393,7 +394,7 @@ impl UntypedExecution {
                     catch_lost_blob(|| outer::within(self.promise(), decode_value));
                 // A task maps a value's arrays while it decodes the value.
                 if has_lost_array
-                    && allhands_executor::is_executor()
+                    && task::is_running()
                     && promise.renew().is_some()
                     && let Some(read) = self.wait_outcome(None)
                 {
@@ -433,10 +434,11 @@ impl UntypedExecution {
         match tag {
             ERROR => match codec::decode::<Failed>(bytes) {
                 Ok(Failed { cause, worker, attempt, tries }) => {
-                    let name =
-                        self.keep_alive.cluster().zip(worker).and_then(|(cluster, worker)| {
-                            cluster.session().worker_names().name(worker)
-                        });
+                    let name = self
+                        .keep_alive
+                        .cluster()
+                        .zip(worker)
+                        .and_then(|(cluster, worker)| cluster.link().worker_name(worker));
                     let stack = match self.promise().settled() {
                         Some(Settled::Outcome(outcome)) => outcome.error_text.clone(),
                         _ => None,
@@ -465,6 +467,11 @@ impl UntypedExecution {
         if self.promise().settled().is_some() {
             self.excuse_failure();
             self.promise().source().mark_taken(self.promise(), false);
+        }
+        // The `Err` of a task that was to return an execution comes from its own promise.
+        let outer = self.promise().flattened_parent().and_then(|outer| outer.settled());
+        if outer.is_some_and(Settled::is_error) {
+            self.excuse_failure();
         }
         if let TaskErrorKind::Ended(Cause::DependencyFailed { root, .. }) = kind {
             self.promise().source().excuse_failure(root);

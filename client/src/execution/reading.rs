@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::Execution;
 use super::outcome::{RawOutcome, block_until, poll_fetched_outcome, wait_error_kind};
+use crate::backend::task;
 use crate::{TaskError, TaskErrorKind};
 
 /// Whether a read commits this process to the value, so that no rerun may change it.
@@ -31,7 +32,7 @@ pub(super) fn poll_latest_outcome(
 ) -> Option<Result<RawOutcome, TaskErrorKind>> {
     loop {
         let current = promise.latest();
-        if current.is_renewal() && allhands_executor::is_executor() {
+        if current.is_renewal() && task::is_running() {
             // A task gets only the outcomes that it waits for, and its callers take this one for
             // arrived. So the wait is here. It frees the task's slot.
             let arrived =

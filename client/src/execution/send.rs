@@ -6,14 +6,11 @@ use std::sync::{Arc, OnceLock};
 
 use allhands_calls::keep_alive::KeepAlives;
 use allhands_calls::promise::Promise;
-use allhands_calls::reads;
 use allhands_calls::submission::{BatchingKey, Submission};
 use allhands_common::segment::argument_tag;
-use allhands_executor::MaxLogLevels;
-use allhands_os::env_snapshot::SnapshotId;
-use allhands_protocol::JobKind;
 use bytes::Bytes;
 
+use crate::backend::process::Circumstances;
 use crate::cluster::Cluster;
 use crate::error::{
     Error, ErrorKind, PartialOutcomes, Result, RunError, RunFailure, batch_end_error,
@@ -34,11 +31,7 @@ const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 struct BatchKey {
     entry: &'static Entry,
     overrides: Option<CallOverrides>,
-    environment_snapshot: Option<SnapshotId>,
-    /// The program may set up its logger between two calls.
-    log_levels: MaxLogLevels,
-    /// Whether the call is made for another whose reads are recorded.
-    is_recorded: bool,
+    circumstances: Circumstances,
 }
 
 impl BatchingKey for BatchKey {
@@ -47,9 +40,7 @@ impl BatchingKey for BatchKey {
         other.downcast_ref::<Self>().is_some_and(|other| {
             ptr::eq(self.entry, other.entry)
                 && self.overrides == other.overrides
-                && self.environment_snapshot == other.environment_snapshot
-                && self.log_levels == other.log_levels
-                && self.is_recorded == other.is_recorded
+                && self.circumstances == other.circumstances
         })
     }
 
@@ -82,9 +73,7 @@ pub(super) fn into_error(reason: RunFailure) -> Error {
 
 /// Sends `call` to `cluster` or, with `None`, to the worker of this thread's task.
 pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise>> {
-    if let Some(JobKind::Attach(job)) = cluster.map(|cluster| cluster.session().job_kind()) {
-        return Err(Error::new(ErrorKind::ForeignJob { job }));
-    }
+    cluster.map_or(Ok(()), |cluster| cluster.link().check_may_submit())?;
     call.check_options().map_err(|wrong| into_error(RunFailure::InvalidOption(wrong)))?;
     let name = call
         .function_name()
@@ -103,9 +92,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         batching_key: &BatchKey {
             entry: call.entry,
             overrides: call.overrides().cloned(),
-            environment_snapshot: SnapshotId::capture(),
-            log_levels: MaxLogLevels::current(),
-            is_recorded: reads::is_recording(),
+            circumstances: Circumstances::now(),
         },
         function: Some(call.entry),
         codec: call.codec().byte(),
@@ -117,12 +104,12 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         arrays: call.arrays(),
         stored_bytes: prepared.weighted_stored_bytes(),
     };
-    let plane = cluster.and_then(|cluster| cluster.blobs().data_plane());
+    let remote = cluster.filter(|cluster| !cluster.is_embedded());
     let mut trees =
         base.map(|base| base.batch_options.surroundings.trees.clone()).unwrap_or_default();
-    plane.map_or(Ok(()), |plane| plane.prepare_batch_trees(&mut trees))?;
+    remote.map_or(Ok(()), |remote| remote.link().prepare_trees(&mut trees))?;
     let spec = || {
-        let mut spec = call.batch_spec(name, program_surroundings(plane.is_some()));
+        let mut spec = call.batch_spec(name, program_surroundings(remote.is_some()));
         spec.options.surroundings.trees.clone_from(&trees);
         spec
     };

@@ -9,13 +9,13 @@ use std::sync::{Arc, OnceLock};
 use allhands_calls::arrays::mapping;
 use allhands_calls::promise::{Promise, PromiseParams, Settled};
 use allhands_common::segment::DONE;
-use allhands_executor as executor;
-use allhands_os::sync::Mutex;
+use allhands_portable::sync::Mutex;
 
 use super::UntypedExecution;
 use super::delivery::{self, ClusterKeepAlive};
 use super::outcome::RawOutcome;
 use super::send::send;
+use crate::backend::task;
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::function::call::Call;
@@ -60,7 +60,7 @@ impl UntypedExecution {
     /// Where a repeated call goes: to a cluster or, for `Some(None)`, to the worker of this
     /// thread's task. Returns `None` if the session has ended.
     fn resubmit_destination(&self) -> Option<Option<Cluster>> {
-        if executor::is_executor() {
+        if task::is_running() {
             Some(None)
         } else {
             Cluster::by_id(self.original_promise.cluster()).map(Some)

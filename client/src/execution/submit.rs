@@ -1,15 +1,15 @@
 //! Submitting a single call: to the program's session or, inside a task, to the worker.
 
-use allhands_executor as executor;
 use serde::de::DeserializeOwned;
 
 use super::delivery::ClusterKeepAlive;
 use super::send::{into_error, send};
 use super::stale::StaleCheck;
 use super::{Execution, UntypedExecution, cache_hit};
+use crate::backend::task;
 use crate::cluster::Cluster;
 use crate::env_settings;
-use crate::error::{Result, RunFailure, job_request_error};
+use crate::error::{Result, RunFailure};
 use crate::function::call::{Call, adopt_results, inherited_inputs, inherits_initializer};
 use crate::function::delayed::Delayed;
 use crate::payload::Codec;
@@ -74,7 +74,7 @@ impl Cluster {
     /// The session has ended, or no leader has reported on its tasks for 30 s. Failed tasks are not
     /// an error here.
     pub fn wait_all(&self) -> Result<()> {
-        self.session().wait_all().map_err(job_request_error)
+        Ok(self.link().wait_all()?)
     }
 
     /// Cancels this session's job, without waiting.
@@ -83,10 +83,7 @@ impl Cluster {
     /// [`Cancelled`](crate::Cause::Cancelled). So do calls that are submitted later. Other sessions
     /// have their own jobs, and are not affected.
     pub fn cancel(&self, reason: impl Into<String>) {
-        let reason = reason.into();
-        for session in self.sessions() {
-            session.cancel_job(reason.clone());
-        }
+        self.link().cancel_job(&reason.into());
     }
 
     /// Cancels the unfinished calls in the [`group`](Delayed::group) `name`, from this session and
@@ -95,9 +92,7 @@ impl Cluster {
     /// Calls that are submitted to the group later run normally. A call that is shared through
     /// [`memo`](Delayed::memo) or [`defer`](Delayed::defer) keeps running for its other callers.
     pub fn cancel_group(&self, name: &str) {
-        for session in self.sessions() {
-            session.cancel_group(name);
-        }
+        self.link().cancel_group(name);
     }
 }
 
@@ -132,7 +127,7 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExec
             call.tie_to_build();
         }
 
-        if !executor::is_executor() {
+        if !task::is_running() {
             let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
             call.tell_of_other_code(&cluster).map_err(into_error)?;
             if call.may_adopt() {
@@ -143,7 +138,7 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExec
     call.validate_cached_result(on);
 
     let stale_check = StaleCheck::for_call(&call);
-    if executor::is_executor() {
+    if task::is_running() {
         return Ok(UntypedExecution {
             stale_check,
             ..UntypedExecution::new(send(&call, None)?, ClusterKeepAlive::none())

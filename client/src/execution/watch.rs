@@ -9,7 +9,7 @@ use allhands_calls::promise::wait_cell::{Listener, Waiter};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::sorted::SortedMap;
-use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_portable::sync::{Mutex, MutexGuard};
 
 use super::outcome::block_until;
 use super::{Execution, delivery};

@@ -5,31 +5,33 @@
 //! of its module, so it is the same in every process that runs the same executable. A code address
 //! would not work as a name: a release build merges functions with equal code.
 //!
-//! An offset from another process is trusted only after four checks: it lies in a readable segment
-//! of the executable, it is aligned, the record there starts with the magic bytes, and the record's
-//! function pointer points into executable code.
-//!
-//! The `unsafe` code here reads the process's own ELF headers and records, and re-creates a
-//! function of size zero.
-#![expect(unsafe_code, reason = "reads the program's own records; see each block")]
+//! The `unsafe` code here re-creates a function of size zero.
+#![expect(unsafe_code, reason = "see each block")]
 
 mod builtin;
 pub(crate) mod extension;
+#[cfg(not(allhands_threads))]
+mod in_executable;
+pub(crate) mod in_process;
 mod result;
+
+#[cfg(not(allhands_threads))]
+use in_executable as names;
+#[cfg(allhands_threads)]
+use in_process as names;
 
 use std::any::{Any, TypeId, type_name};
 use std::future::Future;
 use std::marker::PhantomData;
-use std::mem::{align_of, offset_of, size_of};
+use std::mem::size_of;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
 use allhands_calls::promise;
+use allhands_calls::running::program::{Callable, FutureConstructor};
 use allhands_common::function::FunctionName;
-use allhands_executor::program::{Callable, FutureConstructor};
 use thiserror::Error;
 
-use crate::elf_image::{ElfImage, SegmentPermission};
 use crate::error::NotInExecutable;
 use crate::function::predicate::{self, Predicate, RetryWhen};
 use crate::function::registry::{Task, state_of};
@@ -37,7 +39,7 @@ use crate::function::{Args, BadArgument, CapturesNothing, Function, NoCapture, R
 use crate::overhead::{self, LoopTask, Stopwatch};
 use crate::payload::{ArgWriter, Codec, Echo, format_with_stand_ins};
 
-pub use allhands_executor::program::{CallFn, CallFuture, CallStatus};
+pub use allhands_calls::running::program::{CallFn, CallFuture, CallStatus};
 
 pub(crate) use builtin::{for_recurrence, identity};
 pub(crate) use result::{ResultType, write as write_result};
@@ -149,13 +151,7 @@ impl Entry {
         if let Some(name) = extension::function_name(self) {
             return Ok(name);
         }
-        let refused = || NotInExecutable { function: self.type_name() };
-        let program = ElfImage::current().ok_or_else(refused)?;
-        let offset = (&raw const *self).addr().wrapping_sub(program.header_address) as u64;
-        if !program.contains(offset, size_of::<Self>(), SegmentPermission::Read) {
-            return Err(refused());
-        }
-        Ok(FunctionName { module: 0, offset })
+        names::name_of(self)
     }
 
     /// Finds the function with this name.
@@ -164,43 +160,7 @@ impl Entry {
     ///
     /// This program has no function with that name.
     pub fn resolve(name: FunctionName) -> Result<&'static Self, UnknownFunction> {
-        extension::find(name)
-            .or_else(|| Self::find_in_executable(name))
-            .ok_or(UnknownFunction { name })
-    }
-
-    /// The entry at this address of the executable, if there is one.
-    pub(crate) fn at_address(address: usize) -> Option<&'static Self> {
-        let offset = address.checked_sub(ElfImage::current()?.header_address)? as u64;
-        Self::find_in_executable(FunctionName { module: 0, offset })
-    }
-
-    fn find_in_executable(name: FunctionName) -> Option<&'static Self> {
-        let program = ElfImage::current().filter(|_| name.module == 0)?;
-        if !program.contains(name.offset, size_of::<Self>(), SegmentPermission::Read) {
-            return None;
-        }
-        let address = program.header_address + usize::try_from(name.offset).ok()?;
-        if !address.is_multiple_of(align_of::<Self>()) {
-            return None;
-        }
-        let record = std::ptr::with_exposed_provenance::<Self>(address);
-        // SAFETY: `address` is aligned, and a whole entry at it lies in a readable segment of the
-        // program, which is mapped for as long as the process lives.
-        let magic = unsafe { record.cast::<[u8; 16]>().read_volatile() };
-        let call =
-            std::ptr::with_exposed_provenance::<usize>(address + offset_of!(Self, trampoline));
-        // SAFETY: this field lies inside the same aligned, readable record. It is read as an
-        // integer, because it is not yet known to be a function pointer.
-        let call = unsafe { call.read_volatile() };
-        let code = call.wrapping_sub(program.header_address) as u64;
-        if magic != MAGIC || !program.contains(code, 1, SegmentPermission::Execute) {
-            return None;
-        }
-        // SAFETY: the record is aligned, lies in this program, and has the magic bytes followed by
-        // a pointer into code. Only a static `Entry` has this content, and static entries are never
-        // written.
-        Some(unsafe { &*record })
+        extension::find(name).or_else(|| names::find(name)).ok_or(UnknownFunction { name })
     }
 }
 

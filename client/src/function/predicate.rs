@@ -9,8 +9,8 @@ use std::fmt::Display;
 use std::hash::{Hash, Hasher};
 use std::ptr;
 
+use allhands_calls::running::predicates::{PANICKED, RETURNED_ERROR};
 use allhands_common::function::FunctionName;
-use allhands_executor::predicates::{PANICKED, RETURNED_ERROR};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -1,7 +1,7 @@
 //! The program's `#[task]` functions, and this process's state for each function that it calls.
 //!
-//! `#[task]` puts a [`Task`] into a slice that the linker collects. `delayed(f)` searches that
-//! slice by the type of `f` for the attribute's name and policy. What it finds is cached in a
+//! `#[task]` puts a [`Task`] into a [list](crate::collected). `delayed(f)` searches that
+//! list by the type of `f` for the attribute's name and policy. What it finds is cached in a
 //! `FunctionState`, so consecutive calls of one function cost one pointer comparison each.
 
 mod cached;
@@ -15,13 +15,15 @@ use std::any::TypeId;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
+use crate::collected;
 use crate::function::call::CallOptions;
 use crate::function::entry::BeginFn;
 use crate::source::Digest;
 
-/// All `#[task]` functions of the program.
-#[linkme::distributed_slice]
-pub static TASKS: [Task];
+collected::list! {
+    /// All `#[task]` functions of the program.
+    pub static TASKS: [Task];
+}
 
 /// The data that `#[task(...)]` generates for a function.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
-use allhands_executor::items::{ItemTracker, Position};
+use crate::backend::task::{ItemTracker, Position};
 
 use super::closure::{Closure, ReceivedClosure};
 use super::item::Item;

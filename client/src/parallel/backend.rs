@@ -10,14 +10,14 @@ use allhands_calls::caller::Carrier;
 use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
 use allhands_calls::outbox::{Notify, Outbox};
 use allhands_common::id::WorkerId;
-use allhands_executor as executor;
-use allhands_os::sync::MutexGuard;
-use allhands_session::blobs::SessionBlobs;
+use allhands_portable::sync::MutexGuard;
 
 use super::Options;
 use super::run::Run;
+use crate::backend::Link;
+use crate::backend::task;
 use crate::cluster::Cluster;
-use crate::error::RunError;
+use crate::error::{Error, RunError};
 use crate::prepare::caller_of;
 use crate::unblock;
 
@@ -40,15 +40,18 @@ pub(super) struct Backend {
 impl Backend {
     /// The backend for a call with `options`. Its outcomes go to `inbox`.
     pub(super) fn open(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
-        if executor::is_executor() {
+        if task::is_running() {
             return Ok(Self { transport: caller_of(None).open(inbox), cluster: None });
         }
         let cluster = match &options.cluster {
             Some(cluster) => cluster.clone(),
             None => Cluster::from_env()?,
         };
-        let cluster =
-            if options.run_name().is_some() { cluster.for_named_runs()? } else { cluster };
+        let cluster = if options.run_name().is_some() {
+            Cluster::from_link(cluster.link().for_named_runs().map_err(Error::from)?)
+        } else {
+            cluster
+        };
         Ok(Self { transport: caller_of(Some(&cluster)).open(inbox), cluster: Some(cluster) })
     }
 
@@ -62,10 +65,9 @@ impl Backend {
         self.cluster.as_ref()
     }
 
-    /// The store for arrays and large arguments. It is `None` inside a task, where the worker
-    /// stores them.
-    pub(super) fn blobs(&self) -> Option<&SessionBlobs> {
-        self.cluster.as_ref().map(Cluster::blobs)
+    /// The cluster's link. `None` in a task.
+    pub(super) fn link(&self) -> Option<&Link> {
+        self.cluster.as_ref().map(Cluster::link)
     }
 
     /// The number of slots in the cluster. Inside a task, this is an assumed number.
@@ -75,12 +77,12 @@ impl Backend {
 
     /// The time that a message takes to the leader and back.
     pub(super) fn round_trip(&self) -> Duration {
-        self.cluster.as_ref().map_or(Duration::ZERO, |cluster| cluster.session().round_trip())
+        self.cluster.as_ref().map_or(Duration::ZERO, |cluster| cluster.link().round_trip())
     }
 
     /// The display name of a worker.
     pub(super) fn worker_name(&self, worker: Option<WorkerId>) -> Option<String> {
-        self.cluster.as_ref()?.session().worker_names().name(worker?)
+        self.cluster.as_ref()?.link().worker_name(worker?)
     }
 
     /// Tells the transport that `outbox` has new data to send, if `notify` requires it.

@@ -8,11 +8,11 @@ use allhands_calls::outcomes::Outcomes;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, STORED};
 use allhands_common::sorted::SortedMap;
-use allhands_os::sync::{Mutex, MutexGuard};
-use allhands_session::data_plane::trees::{Check, NamedPaths};
+use allhands_portable::sync::{Mutex, MutexGuard};
 
 use super::Options;
 use super::run::Run;
+use crate::backend::files::{Check, NamedPaths};
 use crate::error::{PartialOutcomes, Result, RunError, RunFailure, TaskErrorKind};
 use crate::execution::UntypedExecution;
 use crate::execution::stale::recompute;

@@ -7,11 +7,11 @@ use allhands_common::function::FunctionName;
 use allhands_common::hex;
 use allhands_common::options::surroundings::{self, InitializerArguments};
 use allhands_common::segment::SegmentBuilder;
-use allhands_executor::{is_executor, tasks};
-use allhands_session::thread::random_id;
 use bytes::Bytes;
 
 use super::{OnError, Parallel};
+use crate::backend::process::random_id;
+use crate::backend::task;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::function::call::Call;
@@ -126,7 +126,7 @@ impl Initializer {
         arrays: &mut Vec<ReferencedArray>,
     ) -> Result<surroundings::Initializer> {
         for array in &self.arrays {
-            cluster.map_or(Ok(()), |cluster| cluster.blobs().share_with_workers(&array.mapping))?;
+            cluster.map_or(Ok(()), |cluster| cluster.link().share_array(&array.mapping))?;
             arrays.push(array.clone());
         }
 
@@ -156,8 +156,5 @@ impl Initializer {
 /// initializer may have read files that have changed.
 fn program_run_id() -> String {
     static RUN_ID: LazyLock<[u8; 16]> = LazyLock::new(|| random_id().unwrap_or_default());
-    match is_executor() {
-        true => tasks::job().map(|job| job.to_string()).unwrap_or_default(),
-        false => hex::encode(&*RUN_ID),
-    }
+    task::program_run_id().unwrap_or_else(|| hex::encode(&*RUN_ID))
 }

@@ -5,19 +5,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_calls::arrays::handles;
 use allhands_calls::arrays::mapping::{self, Mapping};
-use allhands_calls::arrays::task;
 use allhands_calls::context;
 use allhands_calls::inbox::WaitCondition;
 use allhands_calls::outcomes::Outcomes;
-use allhands_calls::promise::referenced::{self, ReferencedExecution};
+use allhands_calls::promise::referenced::ReferencedExecution;
+use allhands_calls::running::attempt::{self, Output, Predicates, Verdict};
+use allhands_calls::running::panics;
 use allhands_common::failure::Cause;
 use allhands_common::id::BatchId;
 use allhands_common::limit::SEGMENT_BYTES_TARGET;
-use allhands_common::policy::Policy;
 use allhands_common::segment::{DONE, ERROR, FAILED, Segment, SegmentBuilder};
-use allhands_executor::{panics, predicates};
 use bytes::Bytes;
 
 use super::Options;
@@ -41,12 +39,7 @@ pub(super) struct InlineRunner {
     batch: BatchId,
     /// The number of tasks that were started so far.
     pub(super) started_count: usize,
-    /// Encoded result of the last task.
-    last_result: Vec<u8>,
-    /// Arrays that the last result refers to.
-    last_result_arrays: Vec<Arc<Mapping>>,
-    /// Executions that the last result refers to.
-    last_result_executions: Vec<ReferencedExecution>,
+    last_output: Output,
 }
 
 /// How a task ended. `Ok` means that its value was decoded.
@@ -64,9 +57,7 @@ impl InlineRunner {
             err_is_failure,
             batch,
             started_count: 0,
-            last_result: Vec::new(),
-            last_result_arrays: Vec::new(),
-            last_result_executions: Vec::new(),
+            last_output: Output::default(),
         }
     }
 
@@ -87,57 +78,32 @@ impl InlineRunner {
         if policy.needs_cluster() {
             return self.run_on_cluster(call, index, decode);
         }
-        let mut tries = 0;
-        let mut failures = 0;
+        let find = |name| Entry::resolve(name).ok().map(Entry::call);
+        let predicates = Predicates::of(&policy, find);
         if let Some(delay_ms) = policy.delay_ms {
             back_off(Duration::from_millis(delay_ms));
         }
+
+        let (mut tries, mut failures) = (0, 0);
         loop {
             tries += 1;
-            let status = self.run_once(&call, &policy);
-            let again = policy.idempotent && failures < policy.retries;
-            match status {
-                Ok(CallStatus::Failed) | Err(Cause::Panicked { .. })
-                    if again && self.may_retry(&call, &policy, &status) =>
-                {
-                    failures += 1;
-                    back_off(Duration::from_millis(policy.backoff.after(failures)));
-                }
-                Ok(CallStatus::Again) => {
-                    failures = 0;
-                    back_off(Duration::from_millis(policy.round_wait_ms()));
+            let status = self.run_once(&call, predicates);
+            let output = (call.codec(), &self.last_output.bytes[..]);
+
+            let ended = match attempt::judge((&policy, predicates), status, output, &mut failures) {
+                Verdict::Repeat(pause) => {
+                    back_off(pause);
+                    continue;
                 }
                 // If an inline task returns an execution, the handle itself is the value. Only a
                 // cluster resolves such a handle to its result.
-                Ok(status @ (CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_))) => {
-                    let failed = self.err_is_failure && status == CallStatus::Failed;
-                    return Ok(self.decode_last_result(call.codec(), failed, decode).map_err(
-                        |kind| self.task_error(&call, index, kind).with_attempt(None, None, tries),
-                    ));
+                Verdict::Value { is_err } => {
+                    self.decode_last_result(call.codec(), is_err && self.err_is_failure, decode)
                 }
-                Ok(CallStatus::Stored) => unreachable!("an interpreter runs no call inline"),
-                Ok(CallStatus::BadArgument { position, message }) => {
-                    return Ok(self.fail_with_cause(
-                        &call,
-                        index,
-                        Cause::BadArgument { position, message },
-                        tries,
-                    ));
-                }
-                Ok(CallStatus::BadResult { message }) => {
-                    return Ok(self.fail_with_cause(
-                        &call,
-                        index,
-                        Cause::BadResult { message },
-                        tries,
-                    ));
-                }
-                Ok(CallStatus::Refused { message }) => {
-                    let cause = Cause::Program { message };
-                    return Ok(self.fail_with_cause(&call, index, cause, tries));
-                }
-                Err(cause) => return Ok(self.fail_with_cause(&call, index, cause, tries)),
-            }
+                Verdict::Failed(cause) => Err(TaskErrorKind::Ended(cause)),
+            };
+            let error = |kind| self.task_error(&call, index, kind).with_attempt(None, None, tries);
+            return Ok(ended.map_err(error));
         }
     }
 
@@ -149,9 +115,7 @@ impl InlineRunner {
         index: usize,
         decode: DecodeFn<'_>,
     ) -> Result<TaskResult, RunFailure> {
-        let Self {
-            options, batch_context, err_is_failure, last_result, last_result_arrays, ..
-        } = self;
+        let Self { options, batch_context, err_is_failure, last_output, .. } = self;
         call.validate_cached_result(options.cluster.as_ref());
         let plan = RunConfig {
             options,
@@ -176,10 +140,10 @@ impl InlineRunner {
         let Some(arrived) = arrived.front() else {
             return Ok(Err(run.missing_outcome_error(0, 0)));
         };
-        last_result_arrays.clear();
+        last_output.arrays.clear();
         run.recompute_stale(0, arrived.range, &arrived.outcomes);
         let read = run.read_value(arrived, 0, index, &mut |codec, bytes| {
-            bytes.clone_into(last_result);
+            bytes.clone_into(&mut last_output.bytes);
             decode(codec, bytes)
         });
         let is_failure =
@@ -187,54 +151,26 @@ impl InlineRunner {
         Ok(if is_failure { Err(run.decode_failure(arrived, 0, index)) } else { read })
     }
 
-    /// Whether the call's `retry_when` predicate, if any, allows another try.
-    fn may_retry(&self, call: &Call, policy: &Policy, status: &Result<CallStatus, Cause>) -> bool {
-        let when = policy.retry_when.and_then(|name| Entry::resolve(name).ok());
-        when.is_none_or(|when| {
-            !predicates::declines_retry(when.call(), call.codec(), status, &self.last_result)
-        })
-    }
-
-    fn run_once(&mut self, call: &Call, policy: &Policy) -> Result<CallStatus, Cause> {
-        self.last_result.clear();
+    fn run_once(&mut self, call: &Call, predicates: Predicates) -> Result<CallStatus, Cause> {
         let filled = match call.dependencies() {
             [] => None,
             _ => Some(fill::resolve_arguments(call)?),
         };
+
         // The caller may itself be a task, so save its batch context, and restore it below.
         let outer = context::swap(Some((self.batch_context.context.clone(), self.batch)));
-        let run = call.entry.call();
-        drop(handles::take());
-        let (status, executions) = referenced::collect_executions(|| {
-            task::run(
-                Vec::new(),
-                || {
-                    let out = &mut self.last_result;
-                    let mut run = |args: &[&[u8]]| panics::catch(|| run(call.codec(), args, out));
-                    with_inline_cluster(self.options.cluster.as_ref(), || match &filled {
-                        None => call.arguments.with_slices(run),
-                        Some(filled) => {
-                            let args: Vec<&[u8]> = filled.iter().map(|string| &**string).collect();
-                            run(&args)
-                        }
-                    })
-                },
-                |status| matches!(status, Ok(CallStatus::BadArgument { .. })),
-            )
+        let function = (call.entry.call(), predicates);
+        let output = &mut self.last_output;
+        let mut run = |arguments: &[&[u8]]| {
+            attempt::run(function, (call.codec(), arguments), Vec::new(), output)
+        };
+
+        let status = with_inline_cluster(self.options.cluster.as_ref(), || match &filled {
+            None => call.arguments.with_slices(run),
+            Some(filled) => run(&filled.iter().map(|string| &**string).collect::<Vec<_>>()),
         });
-        // Keep these until the result is decoded, because they may be the only references.
-        self.last_result_executions = executions;
-        self.last_result_arrays = handles::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
-        match policy.repeat_until.and_then(|name| Entry::resolve(name).ok()) {
-            Some(recurs) => predicates::apply_recurrence(
-                recurs.call(),
-                call.codec(),
-                status??,
-                &mut self.last_result,
-            ),
-            None => status?,
-        }
+        status
     }
 
     /// Reads the result of the last task.
@@ -244,20 +180,15 @@ impl InlineRunner {
         failed: bool,
         decode: DecodeFn<'_>,
     ) -> Result<(), TaskErrorKind> {
-        match mapping::with_preferred(&self.last_result_arrays, || decode(codec, &self.last_result))
-        {
+        match mapping::with_preferred(&self.last_output.arrays, || {
+            decode(codec, &self.last_output.bytes)
+        }) {
             Ok(()) if failed => {
-                Err(TaskErrorKind::failed(Bytes::copy_from_slice(&self.last_result), codec))
+                Err(TaskErrorKind::failed(Bytes::copy_from_slice(&self.last_output.bytes), codec))
             }
             Ok(()) => Ok(()),
             Err(error) => Err(TaskErrorKind::Undecodable { message: error.to_string() }),
         }
-    }
-
-    fn fail_with_cause(&self, call: &Call, index: usize, cause: Cause, tries: u32) -> TaskResult {
-        Err(self
-            .task_error(call, index, TaskErrorKind::Ended(cause))
-            .with_attempt(None, None, tries))
     }
 
     fn task_error(&self, call: &Call, index: usize, kind: TaskErrorKind) -> TaskError {
@@ -304,9 +235,9 @@ impl PartialOutcomesBuilder {
             self.close_segment();
             self.open_segment = SegmentBuilder::new(codec.byte());
         }
-        self.open_segment.push(DONE, std::iter::once(&runner.last_result[..]));
-        self.arrays.extend_from_slice(&runner.last_result_arrays);
-        self.executions.extend_from_slice(&runner.last_result_executions);
+        self.open_segment.push(DONE, std::iter::once(&runner.last_output.bytes[..]));
+        self.arrays.extend_from_slice(&runner.last_output.arrays);
+        self.executions.extend_from_slice(&runner.last_output.executions);
         self.task_count += 1;
     }
 

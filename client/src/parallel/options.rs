@@ -12,12 +12,12 @@ use allhands_common::limit::REPLICAS_MAX;
 use allhands_common::options::{BatchOptions, Surroundings};
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
-use allhands_executor as executor;
-use allhands_session::data_plane::trees::{Check, NamedPaths, RunFiles, expand_home};
 use allhands_variables::ALLHANDS_N_JOBS;
 
 use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
+use crate::backend::files::{Check, NamedPaths, RunFiles, expand_home};
+use crate::backend::task;
 use crate::cluster::Cluster;
 use crate::env_settings;
 use crate::error::RunFailure;
@@ -90,7 +90,7 @@ impl Options {
         // `ALLHANDS_N_JOBS` applies only to the main program, not to calls that tasks submit.
         let setting = std::env::var(ALLHANDS_N_JOBS)
             .ok()
-            .filter(|setting| !setting.is_empty() && !executor::is_executor());
+            .filter(|setting| !setting.is_empty() && !task::is_running());
         let n_jobs = setting.map(|text| text.trim().parse());
         if let Some(Ok(n_jobs)) = n_jobs {
             call_options.n_jobs = Some(n_jobs);
@@ -117,9 +117,8 @@ impl Options {
         arrays: &mut Vec<ReferencedArray>,
     ) -> crate::Result<BatchOptions> {
         let mut surroundings = Surroundings::with_variables(self.env.clone());
-        if let Some(plane) = cluster.and_then(|cluster| cluster.blobs().data_plane()) {
-            self.paths.add_to(&mut surroundings, Check::Walk)?;
-            plane.prepare_batch_trees(&mut surroundings.trees)?;
+        if let Some(cluster) = cluster {
+            cluster.link().add_files(&self.paths, Check::Walk, &mut surroundings)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
             surroundings.initializer = Some(initializer.describe(cluster, arrays)?);
@@ -179,7 +178,6 @@ impl Options {
     /// Whether these options let tasks run in the caller's thread. A call's own options may still
     /// require a cluster.
     pub(crate) fn runs_inline(&self) -> bool {
-        let is_remote = |cluster: &Cluster| cluster.blobs().data_plane().is_some();
         self.call_options.n_jobs == Some(1)
             && !self.call_options.policy().needs_cluster()
             && self.env.is_empty()
@@ -187,7 +185,7 @@ impl Options {
             && self.initializer.is_none()
             && self.call_options.replicas.is_none()
             && self.run_name().is_none()
-            && !self.cluster.as_ref().is_some_and(is_remote)
+            && self.cluster.as_ref().is_none_or(Cluster::is_embedded)
     }
 
     /// The number of threads that `n_jobs` explicitly requests. It is 0 for processes, or if
@@ -200,7 +198,7 @@ impl Options {
     /// The name of the run, if it can be resumed. A run inside a task cannot, because its calls end
     /// with the task.
     pub(crate) fn run_name(&self) -> Option<&str> {
-        self.resume_name.as_deref().filter(|_| !executor::is_executor())
+        self.resume_name.as_deref().filter(|_| !task::is_running())
     }
 
     /// Validates the options when the run starts, so that the builder's setters never have to
@@ -216,7 +214,7 @@ impl Options {
         if let Some(Err(why)) = &self.initializer {
             return Err(RunFailure::Initializer(why.clone()));
         }
-        if executor::is_executor() {
+        if task::is_running() {
             self.warn_if_ignored_in_task();
         }
         call_options.validate().map_err(RunFailure::InvalidOption)?;
@@ -270,15 +268,15 @@ impl Options {
         static WARNED: [Once; 2] = [const { Once::new() }; 2];
         if self.resume_name.is_some() {
             WARNED[0].call_once(|| {
-                executor::tasks::print_notice(
+                task::print_notice(
                     "`resume` has no effect inside a task, whose calls end with the program: set \
                      it on the program's own `Parallel`, or cache the function",
                 );
             });
         }
-        if !self.paths.is_empty() && executor::environment::is_remote() {
+        if !self.paths.is_empty() && task::is_remote() {
             WARNED[1].call_once(|| {
-                executor::tasks::print_notice(
+                task::print_notice(
                     "`share`, `files` and `outputs` have no effect inside a task, whose calls get \
                      those of the task: name them in the program's own `Parallel`",
                 );

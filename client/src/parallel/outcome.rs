@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use allhands_calls::arrays::mapping::map_encoded_reference;
 use allhands_calls::inbox::{ArrivedSegment, PendingSegment};
+use allhands_calls::platform::PrivateMap;
 use allhands_calls::promise::error_text_of;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::codec;
@@ -13,7 +14,6 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, STORED, Segment, split_argument_tag,
 };
-use allhands_store::map::PrivateMap;
 use bytes::Bytes;
 
 use super::run::{OpenBatch, Run};

@@ -9,21 +9,20 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Instant;
 
+use allhands_calls::notice::notice;
 use allhands_common::caching::{
     CacheKey, CacheRequest, CacheResponse, CachedFunction, Caching, RUN_PREFIX,
 };
 use allhands_common::sorted::{SortedMap, SortedSet};
-use allhands_os::sync::{Mutex, MutexGuard};
-use allhands_session::EMBEDDED_OWNER;
-use allhands_session::notice::notice;
-use allhands_session::program;
-use allhands_session::thread::LEADER_TIMEOUT;
+use allhands_portable::sync::{Mutex, MutexGuard};
 use allhands_variables::ALLHANDS_RESUME;
 
 use super::lookup::LOOKUP_CALLS_MAX;
 use super::resume::occurrence_key;
 use super::untyped::OtherDigest;
 use super::{Options, Parallel};
+use crate::backend::LEADER_TIMEOUT;
+use crate::backend::{link, process};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
 use crate::function::call::{Call, find_cached_results, resume_setting};
@@ -166,16 +165,17 @@ impl PreviousResults {
         // If the cache is unavailable, the calls get no cached results either, and the session
         // warns about that.
         let Ok(CacheResponse::Functions { mut functions, more, now_ms, .. }) =
-            cluster.session().query_cache(CacheRequest::Functions, LEADER_TIMEOUT)
+            cluster.link().query_cache(CacheRequest::Functions, LEADER_TIMEOUT)
         else {
             return false;
         };
         let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
         // Other namespaces may have the results of teammates.
-        self.owner = functions.first().map(|it| it.owner.clone()).filter(|it| it != EMBEDDED_OWNER);
+        self.owner =
+            functions.first().map(|it| it.owner.clone()).filter(|it| !link::is_embedded_owner(it));
         functions.retain(|it| it.function != RELEASED_FILE_LISTS);
-        let own_build_id = program::own_build_id().map(|id| id.to_string());
+        let own_build_id = process::own_build_id().map(|id| id.to_string());
         let is_other = |it: &&CachedFunction| {
             build_id(it).is_some() && build_id(it) != own_build_id.as_deref()
         };

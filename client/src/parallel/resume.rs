@@ -15,13 +15,12 @@ use std::sync::Arc;
 
 use allhands_common::caching::CacheKey;
 use allhands_common::sorted::{SortedMap, SortedSet};
-use allhands_os::sync::{Mutex, MutexGuard};
-use allhands_os::variables;
-use allhands_session::data_plane::trees::RunFiles;
-use allhands_session::program;
+use allhands_portable::sync::{Mutex, MutexGuard};
 
 use super::Options;
 use super::previous_results::{PreviousResults, strip_location};
+use crate::backend::files::RunFiles;
+use crate::backend::process;
 use crate::cluster::Cluster;
 use crate::cluster::DefaultCluster;
 use crate::error::RunFailure;
@@ -83,8 +82,8 @@ fn shared_inputs_digest(options: &Options, context: &[u8], files: Option<[u8; 16
     }
 
     // Python's own keys have the variables that the program has set.
-    if program::SCRIPT.get().is_none() {
-        for variable in &SortedSet::from_iter(variables::assigned()) {
+    if !process::is_interpreter() {
+        for variable in &SortedSet::from_iter(process::assigned_variables()) {
             shared.update(format!("{variable:?}").as_bytes());
         }
     }
@@ -115,7 +114,7 @@ impl NamedRunKeys {
             Some(files) => Arc::clone(files),
             None => {
                 let is_remote = match &options.cluster {
-                    Some(cluster) => cluster.blobs().data_plane().is_some(),
+                    Some(cluster) => !cluster.is_embedded(),
                     None => DefaultCluster::current().is_remote(),
                 };
                 Arc::new(RunFiles::begin(&name, options.paths.clone(), None, is_remote)?)
@@ -180,7 +179,7 @@ impl NamedRunKeys {
                     // no version.
                     Some(_) => Default::default(),
                     None => {
-                        let build = program::own_build_id().ok_or(RunFailure::InvalidOption(
+                        let build = process::own_build_id().ok_or(RunFailure::InvalidOption(
                             "cannot resume the run: /proc/self/exe is unreadable, so a changed \
                              program would not be noticed; mount /proc, or leave out `resume`",
                         ))?;

@@ -23,8 +23,6 @@ use allhands_common::id::WorkerId;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
-use allhands_session::data_plane::trees::streams::Stream;
-use allhands_session::plan;
 use bytes::Bytes;
 
 use super::Options;
@@ -33,6 +31,8 @@ use super::cached::CachedCalls;
 use super::groups::CallGroups;
 use super::growth::Growth;
 use super::resume::NamedRunKeys;
+use crate::backend::files::Stream;
+use crate::backend::link::Plan;
 use crate::error::{PartialOutcomes, RunError, RunFailure, batch_end_error};
 use crate::function::call::{Call, CallOptions, CallOverrides};
 use crate::function::entry::Entry;
@@ -79,7 +79,7 @@ pub(crate) struct Run {
     requested_threads: usize,
     /// Tells the job's progress display how many tasks this run will have. `None` inside a task,
     /// and after all tasks are appended.
-    expected_total: Option<plan::Plan>,
+    expected_total: Option<Plan>,
     /// The number of tasks, once the source of calls has ended.
     final_total: Option<u64>,
     /// `None` if the cluster is known to be embedded, or if all tasks are appended.
@@ -202,7 +202,7 @@ impl Run {
             false => (CallGroups::DISABLED, options.max_nbytes),
             true => (CallGroups::new(options, holds_all_outcomes), None),
         };
-        let is_remote = backend.blobs().is_some_and(|data| data.data_plane().is_some());
+        let is_remote = backend.link().is_some_and(|link| !link.is_embedded());
         if is_remote {
             inbox.lock_state().slots_to_fill = backend.slots();
         }
@@ -220,7 +220,7 @@ impl Run {
         batch_options.inherit(&program_surroundings(is_remote).into());
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { call_options, batch_options, name, batch_context });
-        let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
+        let mut expected_total = backend.cluster().map(|cluster| cluster.link().plan());
         if let Some(planned) = &mut expected_total {
             planned.set(None);
         }
@@ -334,7 +334,7 @@ impl Run {
             if index == 0
                 && let Some(cluster) = self.backend.cluster()
             {
-                cluster.session().warn_if_cache_unusable();
+                cluster.link().warn_if_cache_unusable();
             }
         }
         Ok(())
@@ -633,14 +633,16 @@ impl Run {
         let arrays = &self.defaults.batch_context.arrays;
 
         // Inside a task there is no session: the worker has the arrays.
-        if let Some(blobs) = self.backend.blobs() {
+        if let Some(link) = self.backend.link() {
             for array in arrays {
-                blobs.share_with_workers(&array.mapping).map_err(cluster_reason)?;
+                link.share_array(&array.mapping).map_err(cluster_reason)?;
             }
 
             // The tasks of an embedded cluster map this process's own files, and fetch nothing.
-            let Some(data_plane) = blobs.data_plane() else { return Ok(()) };
-            data_plane.session().persist_blobs(arrays, (&[], &[])).map_err(cluster_reason)?;
+            if link.is_embedded() {
+                return Ok(());
+            }
+            link.persist_blobs(arrays, (&[], &[])).map_err(cluster_reason)?;
         }
 
         let keep_alives =

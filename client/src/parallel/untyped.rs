@@ -14,7 +14,6 @@ use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 use allhands_calls::outbox::CONTEXT_BYTES_MAX;
 use allhands_common::caching::CacheKey;
 use allhands_common::options::BatchOptions;
-use allhands_session::blobs::SessionBlobs;
 use serde::Serialize;
 
 use super::batch_context::store_context;
@@ -129,11 +128,11 @@ impl UntypedRun {
         let shared =
             BatchContext { context, arrays, label: Some(label), canonical_context: Vec::new() };
         let mut defaults = PartDefaults::clone(&self.base_defaults);
-        let plane = self.outcomes.run.backend.blobs().and_then(SessionBlobs::data_plane);
         options.inherit(&defaults.batch_options);
         defaults.batch_options = options;
-        let persisted = plane
-            .map(|plane| plane.prepare_batch_trees(&mut defaults.batch_options.surroundings.trees));
+        let link = self.outcomes.run.backend.link();
+        let persisted =
+            link.map(|link| link.prepare_trees(&mut defaults.batch_options.surroundings.trees));
         persisted.transpose().map_err(|error| run_error(RunFailure::Cluster(error.into())))?;
         defaults.batch_context = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })

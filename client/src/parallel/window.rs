@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use allhands_common::limit::{RANGE_TARGET_MS, range_target_ms};
 use allhands_common::policy::{Policy, Prefer};
-use allhands_store::scratch::{temporary_parent, usable_bytes};
 
 use super::Options;
 use super::gather::IN_FLIGHT_BYTES_MAX;
 use super::stream::OutcomeStream;
+use crate::backend::process;
 
 /// The maximum number of tasks in flight. The byte limit alone is not enough, because a task may
 /// have no argument bytes.
@@ -101,7 +101,7 @@ impl ReadAheadWindow {
             has_grown: false,
             min_tasks: 0,
             is_at_byte_limit: false,
-            disk_budget: usable_bytes(&temporary_parent()).unwrap_or(u64::MAX) / 2,
+            disk_budget: process::room_for_results().unwrap_or(u64::MAX) / 2,
             has_caller_waited: false,
             lap_started_at: None,
             lap_end_count: 0,

@@ -9,10 +9,10 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use allhands_calls::arrays::mapping::StoredBlob;
 use allhands_calls::arrays::task::content_of_argument;
+use allhands_calls::platform::allocate_buffer;
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
-use allhands_os::buffer::allocate_buffer;
-use allhands_os::sync::Mutex;
+use allhands_portable::sync::Mutex;
 
 use super::described::rows::{self, NumberRow};
 use super::{Arg, Codec, DecodeError, EncodeError, EncodeFn, decode_argument};

@@ -8,11 +8,11 @@ use std::mem::needs_drop;
 use std::sync::Arc;
 
 use allhands_calls::arrays::handles;
+use allhands_calls::platform::allocate_buffer;
 use allhands_calls::promise::referenced;
 use allhands_common::caching::CacheKey;
 use allhands_common::execution::{ArgumentRecipe, StandIn};
 use allhands_common::segment::ARITY_MAX;
-use allhands_os::buffer::allocate_buffer;
 use serde::Serialize;
 
 use super::Arg;

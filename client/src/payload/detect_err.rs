@@ -8,8 +8,8 @@
 
 use std::fmt;
 
+use allhands_calls::running::program::CallStatus;
 use allhands_common::id::TaskId;
-use allhands_executor::program::CallStatus;
 use serde::Serialize;
 use serde::ser::{Impossible, Serializer};
 

@@ -8,7 +8,7 @@ use std::any::type_name;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
-use allhands_os::sync::RwLock;
+use allhands_portable::sync::RwLock;
 use serde::Serialize;
 
 use super::described::{Inspector, Part, inspect};

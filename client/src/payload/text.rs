@@ -11,6 +11,7 @@ use serde_fmt::to_debug;
 
 use super::Arg;
 use super::{Codec, decode, decode_to_show};
+use crate::backend::task;
 use crate::failure::Failure;
 
 /// How many bytes of an undecodable value are shown in hex: enough to tell two calls apart.
@@ -48,7 +49,7 @@ pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) 
 /// Calls `format`, which decodes and formats `bytes`. Falls back to the array's shape if `bytes`
 /// hold a shared array, or to hex if decoding fails.
 fn format_or_fallback(bytes: &[u8], format: &dyn Fn() -> Option<String>) -> String {
-    ARRAY_TEXT.set(allhands_executor::is_executor().then(String::new));
+    ARRAY_TEXT.set(task::is_running().then(String::new));
     let text = catch_unwind(AssertUnwindSafe(format)).ok().flatten();
     let array = ARRAY_TEXT.take().filter(|array| !array.is_empty());
     array.or(text).unwrap_or_else(|| format_raw_bytes(bytes))

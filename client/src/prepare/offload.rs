@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::language::rust_or_python;
+use allhands_calls::notice::notice;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::execution::StandIn;
 use allhands_common::hash_map::HashMap;
-use allhands_session::blobs::SessionBlobs;
-use allhands_session::notice::notice;
 
+use crate::backend::Link;
 use crate::error::Result;
 use crate::function::entry::Entry;
 use crate::payload::Arguments;
@@ -86,7 +86,7 @@ impl Offloader {
     /// Stores a call's large arguments, each only once.
     pub(super) fn offload<'a>(
         &mut self,
-        data: &SessionBlobs,
+        link: &Link,
         arguments: &'a Arguments,
         entry: &'static Entry,
     ) -> Result<OffloadedArguments<'a>> {
@@ -107,11 +107,10 @@ impl Offloader {
             let (stored, is_new) = match shared {
                 Some(argument) => {
                     offloaded.keep_alives.push(argument.clone());
-                    argument
-                        .get_or_store(data.cluster(), |bytes| data.put_bytes(bytes).map(Arc::new))?
+                    argument.get_or_store(link.id(), |bytes| link.put_bytes(bytes).map(Arc::new))?
                 }
                 None => {
-                    let stored = data.put_bytes(string)?;
+                    let stored = link.put_bytes(string)?;
                     let is_new = self.count_repeat(&stored.blob_ref(), entry);
                     (Arc::new(stored), is_new)
                 }

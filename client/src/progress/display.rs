@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allhands_session::notice::notice;
+use allhands_calls::notice::notice;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::{ItemCounter, Progress};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use allhands_common::hash_map::HashMap;
-use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_portable::sync::{Mutex, MutexGuard};
 
 /// Shared by the code that cuts the pieces and by the progress display.
 #[derive(Debug, Clone)]

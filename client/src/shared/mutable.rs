@@ -4,7 +4,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 
-use allhands_store::map::PrivateMap;
+use allhands_calls::platform::PrivateMap;
 use bytemuck::Pod;
 
 /// A private, copy-on-write view of an array, from [`Shared::to_mut`](crate::Shared::to_mut).

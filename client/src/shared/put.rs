@@ -4,17 +4,13 @@ use std::cell::RefCell;
 use std::io::Read;
 use std::sync::Arc;
 
-use allhands_calls::arrays::blob_socket;
-use allhands_calls::arrays::mapping::{self, Mapping};
-use allhands_common::blob::Manifest;
-use allhands_common::wire::executor::StartedTaskRef;
-use allhands_executor as executor;
-use allhands_executor::tasks::{self, TaskCallError};
+use allhands_calls::arrays::mapping::Mapping;
 use bytemuck::Pod;
 
 use super::Shared;
+use crate::backend::{arrays, task};
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 
 thread_local! {
     /// The cluster of the `n_jobs(1)` call that is running on this thread.
@@ -24,18 +20,15 @@ thread_local! {
 /// Where this thread puts arrays.
 pub(super) enum Destination {
     /// The worker that runs this thread's task.
-    Worker(StartedTaskRef),
+    Task,
     /// A cluster that this process has a session with.
     Cluster(Cluster),
 }
 
 impl Destination {
     pub(super) fn current() -> Result<Self> {
-        if executor::is_executor() {
-            return tasks::owning_task().map(Self::Worker).map_err(|why| match why {
-                TaskCallError::AnotherThread => Error::new(ErrorKind::NoTask),
-                why => Error::new(ErrorKind::InTask(why.to_string())),
-            });
+        if task::is_running() {
+            return Ok(Self::Task);
         }
         match INLINE_CLUSTER.with_borrow(Clone::clone) {
             Some(cluster) => Ok(Self::Cluster(cluster)),
@@ -103,11 +96,9 @@ impl<T: Pod> Element for T {}
 pub fn put<T: Element>(elements: &[T] /* a struct: use capture! */) -> Result<Shared<[T]>> {
     match Destination::current()? {
         Destination::Cluster(cluster) => cluster.put(elements),
-        Destination::Worker(task) => {
-            let bytes: &[u8] = bytemuck::cast_slice(elements);
-            Manifest::chunk_count(bytes.len() as u64).map_err(Error::from_array_error)?;
-            let left = blob_socket::store_array(task, bytes).and_then(mapping::map_new_array);
-            Shared::new(left.map_err(Error::from_blob_failure)?, 0, &[elements.len() as u64])
+        Destination::Task => {
+            let mapping = arrays::put_in_task(bytemuck::cast_slice(elements))?;
+            Shared::new(mapping, 0, &[elements.len() as u64])
         }
     }
 }
@@ -128,7 +119,7 @@ impl Cluster {
     /// # Errors
     /// There is no room for the array, or the disk fails.
     pub fn put<T: Element>(&self, of: &[T] /* else use capture! */) -> Result<Shared<[T]>> {
-        let mapping = Mapping::from_stored_blob(self.blobs().put_bytes(bytemuck::cast_slice(of))?)?;
+        let mapping = Mapping::from_stored_blob(self.link().put_bytes(bytemuck::cast_slice(of))?)?;
         Shared::new(mapping, 0, &[of.len() as u64])
     }
 
@@ -138,7 +129,7 @@ impl Cluster {
     /// # Errors
     /// As for [`put`](Self::put), or `reader` fails.
     pub fn put_reader(&self, reader: impl Read + Send) -> Result<Shared<[u8]>> {
-        let mapping = Mapping::from_stored_blob(self.blobs().put_reader(reader)?)?;
+        let mapping = Mapping::from_stored_blob(self.link().put_reader(reader)?)?;
         let bytes = mapping.content().bytes();
         Shared::new(mapping, 0, &[bytes])
     }

@@ -1,18 +1,14 @@
 //! Arrays that are written piece by piece, and become shared when they are finished.
 
 use std::fmt;
-use std::io::{self, PipeWriter};
+use std::io;
 use std::marker::PhantomData;
-use std::thread::JoinHandle;
 
-use allhands_calls::arrays::blob_socket;
-use allhands_calls::arrays::blob_socket::BlobStream;
-use allhands_calls::arrays::mapping::{self, Mapping, StoredBlob};
-use allhands_store::pieces::{PiecesReader, PiecesWriter};
 use bytemuck::Pod;
 
 use super::put::Destination;
 use super::{Shared, size_of_element};
+use crate::backend::arrays::Sink;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result, chain};
 
@@ -49,14 +45,6 @@ pub struct ArrayWriter<T: Pod> {
     element_type: PhantomData<fn(T)>,
 }
 
-/// Where the bytes of the array go.
-enum Sink {
-    /// The worker that runs this task.
-    Worker(BlobStream),
-    /// A pipe to a thread that writes the bytes to this process's blob store.
-    Local { pieces: PiecesWriter<PipeWriter>, store_thread: JoinHandle<Result<StoredBlob>> },
-}
-
 impl<T: Pod> ArrayWriter<T> {
     /// Starts a one-dimensional array.
     ///
@@ -74,10 +62,7 @@ impl<T: Pod> ArrayWriter<T> {
     /// As for [`new`](Self::new), or a row has no elements.
     pub fn of_rows(row: &[usize]) -> Result<Self> {
         match Destination::current()? {
-            Destination::Worker(task) => {
-                let sink = blob_socket::open_stream(task).map_err(Error::from_blob_failure)?;
-                Self::with_sink(row, Sink::Worker(sink))
-            }
+            Destination::Task => Self::with_sink(row, Sink::in_task()?),
             Destination::Cluster(cluster) => Self::of_rows_on(&cluster, row),
         }
     }
@@ -88,13 +73,7 @@ impl<T: Pod> ArrayWriter<T> {
     /// # Errors
     /// As for [`of_rows`](Self::of_rows).
     pub fn of_rows_on(cluster: &Cluster, row: &[usize]) -> Result<Self> {
-        let (reader, writer) = io::pipe().map_err(Error::from_array_error)?;
-        let data = cluster.blobs().clone();
-        let store_thread = std::thread::Builder::new()
-            .name("allhands-writer".into())
-            .spawn(move || Ok(data.put_reader(PiecesReader::new(reader))?))
-            .map_err(Error::from_array_error)?;
-        Self::with_sink(row, Sink::Local { pieces: PiecesWriter::new(writer), store_thread })
+        Self::with_sink(row, Sink::in_program(cluster.link())?)
     }
 
     fn with_sink(row: &[usize], sink: Sink) -> Result<Self> {
@@ -117,25 +96,14 @@ impl<T: Pod> ArrayWriter<T> {
     /// # Errors
     /// There is no room for the elements. All later writes fail too.
     pub fn push(&mut self, elements: &[T]) -> Result<()> {
-        let bytes = bytemuck::cast_slice(elements);
-        let pushed = match self.sink.as_mut().ok_or_else(earlier_write_failed)? {
-            Sink::Worker(stream) => stream.push(bytes).map_err(Error::from_blob_failure),
-            Sink::Local { pieces, .. } => pieces.push(bytes).map_err(Error::from_array_error),
-        };
-        match pushed {
-            Ok(()) => {
-                self.elements_written += elements.len() as u64;
-                Ok(())
-            }
-            // The storing thread has the real cause of the broken pipe.
-            Err(error) => Err(match self.sink.take() {
-                Some(Sink::Local { pieces, store_thread }) => {
-                    drop(pieces);
-                    join_store_thread(store_thread).err().unwrap_or(error)
-                }
-                Some(Sink::Worker(_)) | None => error,
-            }),
+        let mut sink = self.sink.take().ok_or_else(earlier_write_failed)?;
+        if let Err(error) = sink.push(bytemuck::cast_slice(elements)) {
+            return Err(sink.into_error(error).into());
         }
+
+        self.sink = Some(sink);
+        self.elements_written += elements.len() as u64;
+        Ok(())
     }
 
     /// How many elements were written.
@@ -156,25 +124,11 @@ impl<T: Pod> ArrayWriter<T> {
                  shape {row_shape:?}"
             ))));
         }
-        let mapping = match sink.ok_or_else(earlier_write_failed)? {
-            Sink::Worker(stream) => stream
-                .finish()
-                .and_then(mapping::map_new_array)
-                .map_err(Error::from_blob_failure)?,
-            Sink::Local { pieces, store_thread } => {
-                // If this fails, the storing thread reports the cause.
-                _ = pieces.finish();
-                Mapping::from_stored_blob(join_store_thread(store_thread)?)?
-            }
-        };
+        let mapping = sink.ok_or_else(earlier_write_failed)?.finish()?;
         let shape: Vec<u64> =
             std::iter::once(elements_written / row_length).chain(row_shape).collect();
         Shared::new(mapping, 0, &shape)
     }
-}
-
-fn join_store_thread(store_thread: JoinHandle<Result<StoredBlob>>) -> Result<StoredBlob> {
-    store_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn earlier_write_failed() -> Error {

@@ -146,6 +146,7 @@ fn change_to_an_array_file_while_a_task_reads_it_is_detected() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn file_truncated_while_a_task_reads_it_is_detected() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), vec![1u8; 1 << 20]).unwrap();

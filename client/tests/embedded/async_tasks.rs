@@ -375,7 +375,7 @@ async fn runtime(ms: u64) -> Result<(u64, bool, bool), Failure> {
     let late = tokio::time::timeout(nap, &slow).await.is_err();
     slow.cancel();
     // A future that is spawned on tokio runs outside the task, so awaiting an execution there
-    // should fail instead of hanging.
+    // should fail instead of hanging. On threads it simply works.
     let other = add::submit(1, 2)?;
     let elsewhere = tokio::spawn(async move { other.await }).await.unwrap();
     let (listener, stream) = {
@@ -392,7 +392,7 @@ fn async_task_can_use_timers_and_sockets_and_spawn_futures() {
     let cluster = one_slot();
     let all: Vec<_> = (0..3).map(|_| cluster.submit(runtime::delayed(5)).unwrap()).collect();
     for execution in all {
-        assert_eq!(execution.ok().unwrap(), (6, true, true));
+        assert_eq!(execution.ok().unwrap(), (6, true, !cfg!(allhands_threads)));
     }
 }
 
@@ -480,6 +480,7 @@ async fn dies(gate: Execution<u64>, begun: &Path, n: u64) -> Result<u64, Failure
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn async_task_that_kills_its_process_does_not_make_other_tasks_fail() {
     let cluster = one_slot();
     let (directory, begun) = file();

@@ -8,6 +8,9 @@ use allhands_calls::inbox::{Inbox, OutcomeRules, WaitCondition};
 use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{Outcome, Promise, Settled};
+use allhands_calls::running::program::{
+    CallFn, CallStatus, Callable, Codec, FutureConstructor, Program,
+};
 use allhands_calls::submission::Submission;
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
@@ -16,7 +19,6 @@ use allhands_common::id::ClusterId;
 use allhands_common::policy::{BatchSpec, Function, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::calls::{caller, park};
-use allhands_executor::program::{CallFn, CallStatus, Callable, Codec, FutureConstructor, Program};
 use allhands_executor::{enter_if_executor, is_executor};
 use allhands_session::EmbeddedConfig;
 use allhands_session::thread::{ClusterLocation, SessionTimeouts, random_id, start};

@@ -116,6 +116,7 @@ fn run_tests(prefix: &str, role: &str, home: &Path, cluster: Option<&str>) -> St
 }
 
 #[test]
+#[cfg_attr(allhands_threads, ignore = "needs a cache")]
 fn each_test_has_an_empty_cache_that_leaves_nothing_behind_whatever_the_shell_says() {
     let home = tempfile::tempdir().unwrap();
     let report = run_tests("isolated", "runs", home.path(), Some("/no/such/cluster"));
@@ -127,6 +128,7 @@ fn each_test_has_an_empty_cache_that_leaves_nothing_behind_whatever_the_shell_sa
 }
 
 #[test]
+#[cfg_attr(allhands_threads, ignore = "needs a cache")]
 fn test_may_ask_for_the_cluster_and_the_cache_of_the_shell() {
     let home = tempfile::tempdir().unwrap();
     for (role, cluster) in [("1", None), ("0", None), ("has no cluster", Some("/no/such"))] {

@@ -2,13 +2,12 @@
 //! and what it leaves behind. Each test reruns itself in a child process with its own environment.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use allhands::prelude::*;
-use allhands_test_support::{can_unshare, within_bound};
+use allhands_test_support::can_unshare;
 
 /// The variable that tells a test's child process what to do.
 pub(crate) const ROLE: &str = "ALLHANDS_TEST_ROLE";
@@ -73,6 +72,7 @@ fn program() -> allhands::Result<()> {
 }
 
 #[allhands::test]
+#[cfg_attr(windows, ignore = "needs a shell")]
 fn any_exit_from_main_leaves_nothing_behind() {
     if role().is_some() {
         let caught = std::panic::catch_unwind(program);
@@ -87,6 +87,7 @@ fn any_exit_from_main_leaves_nothing_behind() {
     }
 }
 
+#[cfg(not(allhands_threads))]
 #[allhands::test]
 fn temporary_files_of_a_dead_program_are_removed() {
     use std::os::unix::fs::PermissionsExt;
@@ -105,8 +106,9 @@ fn temporary_files_of_a_dead_program_are_removed() {
     wait_until_empty(directory.path());
 }
 
+#[cfg(not(allhands_threads))]
 fn wait_until_empty(directory: &Path) {
-    within_bound(|| entries(directory).is_empty());
+    allhands_test_support::within_bound(|| entries(directory).is_empty());
     assert!(
         entries(directory).is_empty(),
         "the directory should become empty, but holds {:?}",
@@ -114,8 +116,12 @@ fn wait_until_empty(directory: &Path) {
     );
 }
 
+#[cfg(not(allhands_threads))]
 #[allhands::test]
 fn program_killed_by_a_signal_leaves_no_array_files() {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::process::Stdio;
+
     use rustix::process::{Pid, Signal, kill_process};
 
     if role().is_some() {
@@ -143,6 +149,7 @@ fn program_killed_by_a_signal_leaves_no_array_files() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn environment_variable_sets_the_default_n_jobs() {
     let test = "ending::environment_variable_sets_the_default_n_jobs";
     let process = |parallel: Parallel| parallel.run([delayed(std::process::id)()]);
@@ -174,6 +181,7 @@ fn call_after_shutdown_starts_a_new_cluster() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs a store on disk")]
 fn long_tmpdir_path_works_and_a_missing_tmpdir_is_reported() {
     let test = "ending::long_tmpdir_path_works_and_a_missing_tmpdir_is_reported";
     match role().as_deref() {
@@ -195,6 +203,7 @@ fn long_tmpdir_path_works_and_a_missing_tmpdir_is_reported() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs a store on disk")]
 fn full_disk_fails_the_run_at_once_and_the_error_says_so() {
     if role().is_none() {
         let directory = tempfile::tempdir().unwrap();
@@ -255,6 +264,7 @@ fn streamed_results_may_total_more_than_the_free_disk_space() {
 }
 
 #[allhands::test]
+#[cfg_attr(windows, ignore = "needs a shell")]
 fn array_count_is_not_limited_by_the_open_file_limit() {
     if role().is_none() {
         let directory = tempfile::tempdir().unwrap();

@@ -40,6 +40,7 @@ fn killed_first(_: u8) -> i32 {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn task_has_a_higher_oom_score_than_the_program_that_submitted_it() {
     let task = Parallel::new().run([delayed(killed_first)(0)]).unwrap()[0];
     assert!(
@@ -170,7 +171,7 @@ fn an_error_is_printed_with_its_causes() {
         format!("{:?}", Failure::from(tried())),
         TaskErrorKind::Call(run().into()).to_string(),
     ] {
-        assert_eq!(printed.matches("No such file").count(), 1, "{printed}");
+        assert_eq!(printed.matches("(os error ").count(), 1, "{printed}");
     }
 }
 
@@ -182,6 +183,7 @@ fn error_gives_the_path_of_an_array_file_that_is_too_short() {
     assert!(error.contains(file.path().to_str().unwrap()), "{error}");
 }
 
+#[cfg(not(allhands_threads))]
 #[allhands::test]
 fn error_for_a_killed_task_says_that_memory_may_have_run_out() {
     use rustix::process::{Signal, getpid, kill_process};

@@ -119,6 +119,7 @@ fn retries_apply_to_an_err() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs a cache")]
 fn named_loop_resumes_unless_a_variable_has_changed() {
     let (directory, counts) = file();
     let cluster =

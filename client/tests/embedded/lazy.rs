@@ -1,6 +1,7 @@
 //! Tests of tasks that wait for each other through statics: lazy values that call allhands, locks,
 //! and barriers between threaded calls.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -57,8 +58,10 @@ fn task_may_hold_a_lock_over_a_call() {
 
 /// A barrier: returns once `all` calls of this function are running in this process.
 fn meet(all: usize, _load: String) {
-    static BARRIER: OnceLock<Barrier> = OnceLock::new();
-    BARRIER.get_or_init(|| Barrier::new(all)).wait();
+    static BARRIERS: Mutex<BTreeMap<usize, Arc<Barrier>>> = Mutex::new(BTreeMap::new());
+    let new = || Arc::new(Barrier::new(all));
+    let barrier = Arc::clone(BARRIERS.lock().unwrap().entry(all).or_insert_with(new));
+    barrier.wait();
 }
 
 #[allhands::test]

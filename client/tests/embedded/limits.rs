@@ -37,13 +37,16 @@ const ROWS: &[Row] = &[
     (|n| run(Parallel::new().group("x".repeat(n)), call(0)), 128, 129, "1 to 128 bytes"),
     (|n| submit(with_resource_name(call(0), n)), 1_998_000, 2_000_000, "limit is 2000000"),
     (|n| run(Parallel::new().name("x".repeat(n)), call(0)), 1_990_000, 2_000_000, "is 2000000"),
+    #[cfg(not(allhands_threads))]
     (|n| run(Parallel::new().env("V", "x".repeat(n)), call(0)), 131_069, 131_070, "is 131070"),
+    #[cfg(not(allhands_threads))]
     (|n| run(Parallel::new().env("V", "\0".repeat(n)), call(0)), 0, 1, "NUL"),
     (|n| run(Parallel::new().max_nbytes(None), call(n)), 4_063_220, 4_063_232, "limit is 4063232"),
 ];
 
 const ROWS_IN_A_TASK: &[Row] = &[
     (|n| submit(call(n)), 4_063_220, 4_063_232, "limit is 4063232"),
+    #[cfg(not(allhands_threads))]
     (|n| submit(with_resource_name(call(n), 1_000_000)), 3_191_000, 3_193_280, "limit is 4193280"),
 ];
 

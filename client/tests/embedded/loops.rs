@@ -30,7 +30,7 @@ fn references_are_items() {
         assert_eq!(parallel.run(borrowed(&models).delayed(|model| model.weight)).unwrap(), [2, 3]);
         let chunks = borrowed(text.as_bytes().chunks(20)).delayed(<[u8]>::len);
         assert_eq!(parallel.run(chunks).unwrap(), [20, 5]);
-        let paths = borrowed([Path::new("/a")]).delayed(Path::is_absolute);
+        let paths = borrowed([Path::new("/a")]).delayed(Path::has_root);
         assert_eq!(parallel.run(paths).unwrap(), [true]);
         let pairs = BTreeMap::from([("a".to_owned(), 2)]);
         let repeated = borrowed(&pairs).delayed(|(text, n)| text.repeat(*n));

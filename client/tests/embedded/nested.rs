@@ -160,9 +160,14 @@ fn nested_parallel_run_stops_at_the_first_failure() {
 #[expect(clippy::disallowed_methods, reason = "the task is slow on purpose")]
 fn passes(file: std::path::PathBuf) {
     let mut file = std::fs::File::options().create(true).append(true).open(file).unwrap();
-    file.write_all(b"+").unwrap();
+    let mut append = |mark| {
+        let _turn = crate::tally::APPENDING.lock();
+        file.write_all(mark).unwrap();
+    };
+
+    append(b"+");
     std::thread::sleep(Duration::from_millis(10));
-    file.write_all(b"-").unwrap();
+    append(b"-");
 }
 
 /// Returns the highest number of calls that ran at once.
@@ -228,6 +233,7 @@ fn repeated(n: usize, long: usize) -> String {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn parallel_options_inside_a_task_are_never_silently_ignored() {
     assert_eq!(result(&one_slot(), options::delayed(1 << 20)), 6 << 20);
 }

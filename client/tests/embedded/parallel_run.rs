@@ -45,6 +45,7 @@ fn dies(n: u64) -> u64 {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn results_from_other_processes_are_in_order() {
     // Use a separate cluster, because other tests kill executors of the shared one.
     let cluster = Cluster::embedded().start().unwrap();
@@ -70,7 +71,7 @@ fn panic_error_has_its_location_and_the_finished_results() {
     assert_eq!(message, "task 5 fails on purpose");
     assert!(location.contains("parallel_run.rs"), "{location}");
     assert!(
-        task.worker().is_some() && task.attempt().is_some(),
+        task.worker().is_some() != cfg!(allhands_threads) && task.attempt().is_some(),
         "the error should name its worker and attempt: {task}"
     );
     assert_eq!(task.arguments(), "(5)");
@@ -89,6 +90,7 @@ fn try_run_stops_when_a_task_returns_err() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn only_the_task_that_kills_its_process_fails_and_the_error_names_it() {
     let outcomes = Parallel::new().run_collect((0..6).map(delayed(dies))).unwrap();
     for (index, outcome) in (0..).zip(outcomes) {
@@ -168,6 +170,7 @@ fn dropping_an_unfinished_run_frees_its_cores_at_once() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn tasks_receive_the_environment_variables_of_their_run() {
     let results = Parallel::new()
         .env("ALLHANDS_TEST_WORD", "hello")

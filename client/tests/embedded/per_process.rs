@@ -46,6 +46,7 @@ fn read(value: PerProcess<u64, u64>, counts: PathBuf) -> u64 {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs a cache")]
 fn cache_key_has_the_function_and_the_arguments() {
     let (directory, counts) = file();
     let cluster =

@@ -79,6 +79,10 @@ fn program() -> anyhow::Result<()> {
             anyhow::bail!("no input");
         }
         "misses a failure" => drop(breaks::submit()?),
+        "reads the error before a returned execution" => {
+            let nowhere = delayed(|| Err::<Execution<u64>, _>("nowhere".to_owned()));
+            assert!(nowhere().submit()?.flatten().result().is_err());
+        }
         "ignores a failure" => breaks::submit()?.ignore_failure(),
         "reads a dependent's failure" => {
             assert!(double::submit(breaks::submit()?)?.result().is_err());
@@ -92,7 +96,8 @@ fn program() -> anyhow::Result<()> {
 fn run(role: &str, directory: &Path) -> (bool, String) {
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "program_end::child", "--include-ignored", "--nocapture"])
-        .envs([(ROLE, role), ("TMPDIR", directory.to_str().unwrap())])
+        .env(ROLE, role)
+        .env(if cfg!(windows) { "TMP" } else { "TMPDIR" }, directory)
         .env_remove("ALLHANDS_CLUSTER")
         .output()
         .unwrap();
@@ -135,7 +140,8 @@ fn program_does_not_wait_for_calls_that_it_has_given_up() {
 #[test]
 fn only_a_failure_that_nobody_has_read_or_excused_fails_the_program() {
     let missed = ["misses a failure", "misses a failure after a timeout"];
-    for role in missed.into_iter().chain(["ignores a failure", "reads a dependent's failure"]) {
+    let read = ["reads a dependent's failure", "reads the error before a returned execution"];
+    for role in missed.into_iter().chain(read).chain(["ignores a failure"]) {
         let (has_succeeded, said) = run(role, tempfile::tempdir().unwrap().path());
         assert_eq!(has_succeeded, !missed.contains(&role), "{role}: {said}");
         assert_eq!(said.contains("never awaited"), !has_succeeded, "{role}: {said}");

@@ -108,11 +108,18 @@ fn failure_of_an_item_or_of_the_combining_ends_the_reduction() {
 fn alone(lock: PathBuf) -> bool {
     let is_alone = std::fs::create_dir(&lock).is_ok();
     std::thread::sleep(Duration::from_millis(20));
-    is_alone && std::fs::remove_dir(&lock).is_ok() && std::env::var("SAID").is_ok()
+    is_alone
+        && std::fs::remove_dir(&lock).is_ok()
+        && (cfg!(allhands_threads) || std::env::var("SAID").is_ok())
 }
 
 fn all_alone(parallel: Parallel, lock: PathBuf) -> bool {
-    let locks = vec![lock; 12].into_dist_iter().with_options(parallel.n_jobs(1).env("SAID", ""));
+    let parallel = match cfg!(allhands_threads) {
+        false => parallel.env("SAID", ""),
+        // Any option will do that keeps the calls off this thread.
+        true => parallel.timeout(Duration::from_secs(600)),
+    };
+    let locks = vec![lock; 12].into_dist_iter().with_options(parallel.n_jobs(1));
     locks.map(alone).reduce_with(|a, b| a && b).unwrap().unwrap()
 }
 
@@ -140,6 +147,7 @@ fn reduction_shows_progress_and_keeps_its_batch_size() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs a cache")]
 fn failed_reduction_is_resumed() {
     let (directory, counts) = file();
     let cluster =

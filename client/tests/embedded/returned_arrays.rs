@@ -197,6 +197,7 @@ fn array_writer_accepts_bytes_like_a_file() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs a store on disk")]
 fn task_that_opens_too_many_array_writers_gets_a_recoverable_error() {
     let cluster = embedded();
     let many = |seed: u64| -> Result<(String, Shared<[u64]>), Failure> {
@@ -220,6 +221,7 @@ fn task_that_opens_too_many_array_writers_gets_a_recoverable_error() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs a store on disk")]
 fn returned_array_is_readable_after_cluster_shutdown_only_if_already_loaded() {
     let cluster = embedded();
     let array = Parallel::new().on(&cluster).run([delayed(made)(1)]).unwrap().remove(0);

@@ -61,6 +61,7 @@ fn slow_first_call_of_an_ordered_stream_does_not_stop_the_later_calls() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs a cache")]
 fn lookups_use_the_keys_that_hold_the_variables() {
     let (directory, counts) = file();
     let cluster =

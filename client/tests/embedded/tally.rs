@@ -2,10 +2,15 @@
 
 use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+/// Held for each append, since those of two threads can overwrite each other under Wine.
+pub(crate) static APPENDING: Mutex<()> = Mutex::new(());
 
 /// Increments the counter in `file`, and returns its new value. Concurrent callers get different
 /// values.
 pub(crate) fn tally(file: &Path) -> u64 {
+    let _turn = APPENDING.lock();
     let mut opened = std::fs::OpenOptions::new().create(true).append(true).open(file).unwrap();
     opened.write_all(b".").unwrap();
     // The position is the end of this write, even if others have appended since.

@@ -77,6 +77,7 @@ fn in_a_pool(depth: u64) -> u64 {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn thread_of_a_pool_calls_for_one_task_after_the_other() {
     assert_eq!(on(1).run([2; 8].map(delayed(in_a_pool))).unwrap(), [2; 8]);
 }
@@ -109,6 +110,7 @@ fn beside_another(n: u64) -> Result<(String, u64), Failure> {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn thread_of_an_unknown_task_is_told_to_enter_its_context() {
     let both = on(1).prefer(Prefer::Threads).n_jobs(2).try_run([1, 2].map(delayed(beside_another)));
     for (n, (errors, doubled)) in (1..).zip(both.unwrap()) {
@@ -155,6 +157,7 @@ fn wait_of_a_thread_ends_with_its_task() {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn thread_of_a_nested_call_is_not_taken_for_that_of_its_waiting_parent() {
     let parent = |calls: usize| {
         Parallel::new().run(vec![1; calls].into_iter().map(delayed(in_a_pool))).unwrap()

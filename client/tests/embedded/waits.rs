@@ -261,6 +261,7 @@ fn hears(heard: &Path, left: &Path) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
+#[cfg_attr(allhands_threads, ignore = "needs processes")]
 fn task_learns_that_its_children_finished_without_blocking_on_them() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let (directory, heard) = file();

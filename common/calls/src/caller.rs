@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::policy::BatchSpec;
-use allhands_os::sync::MutexGuard;
+use allhands_portable::sync::MutexGuard;
 
 use super::inbox::{Inbox, InboxState, WaitCondition};
 use super::outbox::{Notify, Outbox};

@@ -47,6 +47,8 @@ pub enum Kind {
     InExecutor,
     /// The library was built without the embedded cluster.
     NoEmbedded,
+    /// The thing that is named needs more than the threads that this build runs calls on.
+    BeyondThreads(String),
     /// The embedded cluster failed to start.
     Embedded { cause: String },
     /// The embedded cluster has ended unexpectedly.
@@ -232,7 +234,7 @@ impl Error {
             | Kind::NoTask
             | Kind::DefaultEnded
             | Kind::Closed => false,
-            Kind::NoEmbedded => false,
+            Kind::NoEmbedded | Kind::BeyondThreads(_) => false,
         }
     }
 }
@@ -253,6 +255,7 @@ pub fn error_of_end(end: &BatchEnd) -> Option<Error> {
         },
         BatchEnd::EmbeddedClusterStopped(cause) => Kind::EmbeddedEnded { cause: cause.clone() },
         BatchEnd::Closed => Kind::Closed,
+        BatchEnd::BeyondThreads(what) => Kind::BeyondThreads(what.clone()),
         BatchEnd::TaskCannotWait(why) => Kind::InTask(why.clone()),
     };
     Some(Error::new(kind))

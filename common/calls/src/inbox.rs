@@ -16,7 +16,7 @@ use std::time::Duration;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, is_value};
-use allhands_os::sync::{Condvar, Mutex, MutexGuard};
+use allhands_portable::sync::{Condvar, Mutex, MutexGuard};
 use bytes::Bytes;
 
 use super::caller_span::CallerSpan;

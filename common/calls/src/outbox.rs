@@ -15,7 +15,7 @@ use allhands_common::id::BatchId;
 use allhands_common::limit::{SEGMENT_BYTES_MAX, SETTINGS_BYTES_MAX, UNACKED_OUTCOME_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Function};
 use allhands_common::range::TaskRange;
-use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_portable::sync::{Mutex, MutexGuard};
 use bytes::Bytes;
 
 use super::inbox::{Inbox, PendingSegment};

@@ -5,14 +5,14 @@ use std::fmt::Debug;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use crate::platform::{Blob, ReadError};
+use crate::platform::{FileRange, Map};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::codec;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, ERROR, STORED, Segment, SegmentBuilder, SegmentError};
-use allhands_store::blobs::{Blob, ReadError};
-use allhands_store::map::{FileRange, Map};
 
 use super::writer::STORED_WEIGHT_DIVISOR;
 use crate::arrays::mapping::{self, Mapping};

@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
+use crate::platform::Blob;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{ClusterId, TaskId};
 use allhands_common::resident::ResidentRef;
 use allhands_common::segment::{ERROR, FAILED, Segment};
-use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
 use self::renewal::LossClock;
@@ -32,7 +32,7 @@ use crate::keep_alive::KeepAlive;
 
 /// Delivers outcomes to promises. In a program this is the cluster session, and in an executor it
 /// is the connection to the worker.
-pub trait OutcomeSource: fmt::Debug + Send + Sync {
+pub trait OutcomeSource: Any + fmt::Debug + Send + Sync {
     /// Requests the outcome of `promise`, and settles it on arrival. Called at most once per
     /// promise.
     fn request_outcome(&self, promise: &Arc<Promise>);
@@ -468,6 +468,7 @@ impl fmt::Debug for Promise {
 pub fn parse_single_outcome(segment: &Bytes) -> Option<Outcome> {
     let segment =
         Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
+    #[cfg(not(allhands_threads))]
     crate::reads::include_outcomes(&segment);
 
     let (tag, string) = segment.tag_and_value(0)?;

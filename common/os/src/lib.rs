@@ -25,10 +25,10 @@
 //! * [`exit_status`] runs the last steps of a process that exits, and [`termination`] those of one
 //!   that a signal kills.
 //! * [`shell`] quotes words for a shell.
-//! * [`sync`] has the locks that all our crates use.
+//! * [`sync`] and [`exit_status`] are those of `allhands-portable`.
 //!
 //! Only `abort_message`, `account`, `arguments`, `buffer`, `c_output`, `cell`, `children`,
-//! `exit_status`, `futexes`, `glibc`, `interpose`, `journal`, `loaded`, `observe`, `signal_action`,
+//! `futexes`, `glibc`, `interpose`, `journal`, `loaded`, `observe`, `signal_action`,
 //! `stack`, `variables`, `view`, `write_watch`, `writeback` and `writers` use `unsafe`.
 
 pub mod abort_message;
@@ -43,7 +43,6 @@ pub mod disk;
 pub mod elf;
 pub mod env_snapshot;
 pub mod executor_mark;
-pub mod exit_status;
 pub mod fd_passing;
 pub mod file_system;
 pub mod flag;
@@ -64,7 +63,6 @@ pub mod shell;
 pub mod shield;
 mod signal_action;
 pub mod stack;
-pub mod sync;
 pub mod termination;
 pub mod thread_limit;
 pub mod variables;
@@ -72,3 +70,5 @@ pub mod view;
 pub mod write_watch;
 pub mod writeback;
 pub mod writers;
+
+pub use allhands_portable::{exit_status, sync};

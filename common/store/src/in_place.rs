@@ -8,7 +8,7 @@
 //! weaker than for blobs: a change is *detected* ([`FileInPlace::check_unchanged`], before and
 //! after each use), and results computed from the changed file are rejected. An executor that dies
 //! is replaced. A program that reads its own map dies with an explanation
-//! ([`crate::map::install_sigbus_handler`]). Two writes within one tick of the file system's clock
+//! (`allhands_portable::sigbus`). Two writes within one tick of the file system's clock
 //! (4 ms or less) cannot be told apart if they keep the length.
 
 use std::any::Any;

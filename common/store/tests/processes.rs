@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use allhands_os::cell::{Cell, Running};
 use allhands_os::priority::lower_group;
-use allhands_store::map::{FileRange, install_sigbus_handler};
+use allhands_store::map::FileRange;
 use rustix::process::{Pid, getpriority_process, setpriority_pgrp};
 
 /// The variable that tells a test that it runs as the child process.
@@ -53,7 +53,7 @@ fn child_process_claims_tasks_through_memory_shared_with_its_parent() {
 #[test]
 fn process_that_reads_a_truncated_memory_mapped_file_dies_with_an_explanation() {
     if is_child() {
-        install_sigbus_handler();
+        allhands_portable::sigbus::install_handler();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[1; 8192]).unwrap();
         let range = FileRange { file: file.into(), offset: 0, bytes: 8192 };

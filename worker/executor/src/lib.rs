@@ -11,14 +11,11 @@
 //! * `run` is the main loop with its lanes; [`tasks`] is a running task's interface to the cluster.
 //! * [`calls`] submits the calls that tasks make, and delivers their outcomes.
 //! * `collect` buffers outcomes and decides when to send them.
-//! * `panics` turns a panic into a cause, `predicates` runs the user's retry predicates,
-//!   `last_error` holds the text of a task's error.
-//! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and
-//!   sockets of all `async` tasks.
+//! * [`allhands_calls::running`] has what does not depend on a process: panics, predicates, `async`
+//!   tasks and the initializer.
 //! * `stacks` gives the worker the stack traces of tasks. `subprocesses` notices that the kernel
 //!   may have killed a task's child process.
 //! * [`reads`] lets it record what tasks read, for their stored results.
-//! * `initializer` runs the program's function that prepares the process.
 //! * `environment` gives the process the directory, locale and log level of the calling program.
 //!   [`workspace`] manages the files of tasks on a worker that lacks that directory. `stdout`
 //!   flushes what they have printed.
@@ -29,17 +26,10 @@
 mod call_batch;
 pub mod calls;
 mod collect;
-mod driver;
 pub mod environment;
 mod full_disk;
-mod initializer;
-pub mod last_error;
 mod link;
-pub mod local;
 mod logging;
-pub mod panics;
-pub mod predicates;
-pub mod program;
 pub mod reads;
 mod run;
 mod stacks;
@@ -60,6 +50,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_calls::command_line;
+use allhands_calls::running::{driver, initializer, last_error, panics, predicates, program};
 use allhands_common::options::process;
 use allhands_common::wire::executor::{EXIT_CANNOT_RUN, EXIT_LINK_FAILED};
 use allhands_os::executor_mark::Mark;

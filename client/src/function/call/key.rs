@@ -5,13 +5,12 @@
 use std::path::{Path, PathBuf};
 
 use allhands_common::caching::CacheKey;
-use allhands_common::options::process::surroundings;
 use allhands_common::sorted::SortedMap;
-use allhands_executor as executor;
-use allhands_session::data_plane::trees::{Check, NamedPaths, resolved};
 
 use super::other_code::{self, KeyParts};
 use super::{EncodeArguments, argument_error};
+use crate::backend::files::{Check, NamedPaths, resolved};
+use crate::backend::task;
 use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, TASKS};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is_lossy};
@@ -29,13 +28,13 @@ pub(crate) struct InputsDigest {
 
 /// In a task, the digest that it inherits from its caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
-    let present = executor::tasks::inputs_digest().map(Into::into);
+    let present = task::inputs_digest().map(Into::into);
     present.map(|_| InputsDigest { present, released: None })
 }
 
 /// Whether this is a task whose calls inherit an initializer.
 pub(crate) fn inherits_initializer() -> bool {
-    executor::is_executor() && surroundings().initializer.is_some()
+    task::passes_on_initializer()
 }
 
 impl InputsDigest {

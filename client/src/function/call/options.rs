@@ -6,15 +6,14 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use allhands_calls::reads;
 use allhands_common::caching::Caching;
 use allhands_common::function::FunctionName;
 use allhands_common::limit::REPLICAS_MAX;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{Backoff, EqualCalls, GROUP_NAME_BYTES_MAX, Policy, Prefer};
 use allhands_common::resources::Resources;
-use allhands_session::old_coordinators;
 
+use crate::backend::process;
 use crate::function::predicate::Predicate;
 
 /// When, where and how often a call runs. `None` means that the option is not set.
@@ -141,14 +140,7 @@ impl CallOptions {
 
         // A cache step runs none of the user's code.
         if batch.cache_step.is_none() {
-            batch.inputs.storage = caching.as_ref().map(Caching::storage);
-            batch.inputs.are_recorded |= caching.is_some() || reads::is_recording();
-
-            batch.inputs.are_uncheckable = old_coordinators::exist();
-            if let Some(caching) = caching.as_mut().filter(|_| batch.inputs.are_uncheckable) {
-                old_coordinators::tell();
-                caching.refresh = true;
-            }
+            process::set_recording(&mut batch, caching.as_mut());
         }
 
         let default = Policy::default();

@@ -7,17 +7,18 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use allhands_calls::notice::notice;
 use allhands_common::caching::{CacheKey, CacheRequest, CacheResponse, CachedFunction};
 use allhands_common::id::ClusterId;
 use allhands_common::sorted::SortedMap;
-use allhands_executor as executor;
-use allhands_os::sync::Mutex;
-use allhands_session::notice::notice;
-use allhands_session::thread::LEADER_TIMEOUT;
+use allhands_portable::sync::Mutex;
 use allhands_variables::ALLHANDS_RESUME;
 
 use super::key::{self, InputsDigest};
 use super::{Call, find_cached_results};
+use crate::backend::LEADER_TIMEOUT;
+use crate::backend::process;
+use crate::backend::task;
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
 use crate::function::registry::CacheSettings;
@@ -60,7 +61,7 @@ pub(super) fn is_wanted(settings: &CacheSettings) -> bool {
 
 pub(super) fn is_any_build_wanted() -> bool {
     static IS_WANTED: LazyLock<bool> =
-        LazyLock::new(|| matches!(resume_setting(), Ok(Some(true))) && !executor::is_executor());
+        LazyLock::new(|| matches!(resume_setting(), Ok(Some(true))) && !task::is_running());
     *IS_WANTED
 }
 
@@ -79,7 +80,7 @@ impl Call {
             |settings: &&CacheSettings| matches!(settings.code, Some(Code::Library));
         let Some(settings) = self.cache_settings().filter(is_of_library) else { return };
         // The library's id has been computed from the build, so that is known.
-        let Some(build) = code::this_build() else { return };
+        let Some(build) = process::this_build() else { return };
 
         let build = code::short(&build.program.0);
         let mut settings = settings.clone();
@@ -175,7 +176,7 @@ fn other_versions(
     type Known = SortedMap<(ClusterId, CacheKey), Arc<[String]>>;
     static KNOWN: Mutex<Known> = Mutex::new(SortedMap::new());
 
-    let id = (cluster.blobs().cluster(), settings.identity());
+    let id = (cluster.link().id(), settings.identity());
     if let Some(versions) = KNOWN.lock().get(&id) {
         return Ok(Arc::clone(versions));
     }
@@ -204,7 +205,7 @@ fn list(
     cluster: &Cluster,
     timeout: Duration,
 ) -> crate::Result<Vec<CachedFunction>> {
-    let response = cluster.session().query_cache(CacheRequest::Functions, timeout)?;
+    let response = cluster.link().query_cache(CacheRequest::Functions, timeout)?;
     let CacheResponse::Functions { mut functions, .. } = response else { return Ok(Vec::new()) };
 
     let own = &settings.caching;

@@ -6,10 +6,10 @@ use std::slice;
 use std::sync::Arc;
 
 use allhands_common::caching::{CacheKey, CacheRequest, CacheResponse, CachedResult};
-use allhands_executor as executor;
-use allhands_session::thread::LEADER_TIMEOUT;
 
 use super::Call;
+use crate::backend::LEADER_TIMEOUT;
+use crate::backend::task;
 use crate::cluster::Cluster;
 use crate::error::Result;
 
@@ -74,11 +74,11 @@ pub(crate) fn find_cached_results(
     keys: Vec<CacheKey>,
     on: Option<&Cluster>,
 ) -> Result<Vec<Option<CachedResult>>> {
-    if keys.is_empty() || executor::is_executor() {
+    if keys.is_empty() || task::is_running() {
         return Ok(Vec::new());
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-    match cluster.session().query_cache(CacheRequest::Find(keys), LEADER_TIMEOUT)? {
+    match cluster.link().query_cache(CacheRequest::Find(keys), LEADER_TIMEOUT)? {
         CacheResponse::Found(found) => Ok(found),
         CacheResponse::Functions { .. }
         | CacheResponse::Evicted(_)

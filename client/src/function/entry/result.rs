@@ -4,7 +4,7 @@ use std::any::{TypeId, type_name};
 
 use allhands_calls::arrays::handles;
 use allhands_calls::promise::referenced;
-use allhands_executor::last_error;
+use allhands_calls::running::last_error;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

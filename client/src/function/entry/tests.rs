@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::elf_image::ElfImage;
 use crate::function::Value;
 
 fn twin_a(n: u64) -> u64 {

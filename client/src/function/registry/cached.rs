@@ -16,6 +16,7 @@ use std::sync::LazyLock;
 use allhands_common::caching::{CacheKey, Caching, RUN_PREFIX};
 use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 
+use crate::backend::process::this_build;
 use crate::function::entry::Entry;
 use crate::function::registry::code::{self, Code, PROMISED_PREFIX};
 use crate::function::registry::state::{FunctionState, state_of};
@@ -130,7 +131,7 @@ impl CacheSettings {
             }
             (None, Version::Code | Version::Digest) | (_, Version::Program) => {
                 let name = entry.name().ok()?;
-                format!("{}+{:x}", code::this_build()?.program, name.offset)
+                format!("{}+{:x}", this_build()?.program, name.offset)
             }
         };
 

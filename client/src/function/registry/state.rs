@@ -9,13 +9,14 @@ use std::sync::OnceLock;
 
 use allhands_common::function::FunctionName;
 use allhands_common::policy::Function;
-use allhands_executor as executor;
-use allhands_os::sync::RwLock;
+use allhands_portable::sync::RwLock;
 
+use crate::backend::task;
 use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, Task, find_task};
 use crate::payload::Codec;
 use crate::payload::shape::Shape;
+#[cfg(not(allhands_threads))]
 use crate::statics::{Contested, Used};
 
 /// This process's state for one function.
@@ -27,10 +28,12 @@ pub(crate) struct FunctionState {
     codec: Codec,
     result_shape: OnceLock<Shape>,
     call_site: OnceLock<&'static Location<'static>>,
+    #[cfg(not(allhands_threads))]
     pub(crate) statics: StaticsOfFunction,
 }
 
 /// What the function's code has to do with statics. It is read when it is first needed.
+#[cfg(not(allhands_threads))]
 #[derive(Debug, Default)]
 pub(crate) struct StaticsOfFunction {
     pub(crate) contested: OnceLock<Contested>,
@@ -44,8 +47,15 @@ impl FunctionState {
         let codec = entry.codec();
         let result_shape = OnceLock::new();
         let call_site = OnceLock::new();
-        let statics = StaticsOfFunction::default();
-        let state = Self { task, cache_settings: None, codec, result_shape, call_site, statics };
+        let state = Self {
+            task,
+            cache_settings: None,
+            codec,
+            result_shape,
+            call_site,
+            #[cfg(not(allhands_threads))]
+            statics: StaticsOfFunction::default(),
+        };
         Self { cache_settings: CacheSettings::for_task(&state, entry), ..state }
     }
 
@@ -98,7 +108,7 @@ pub(crate) fn function_spec(entry: &'static Entry, name: FunctionName, label: St
     // The shape lets another program check the result type before decoding. Only bincode needs that
     // check, and never for calls that a task submits, whose results no other program reads.
     let state = state_of(entry);
-    let needs_shape = state.codec == Codec::Bincode && !executor::is_executor();
+    let needs_shape = state.codec == Codec::Bincode && !task::is_running();
     let return_type_hash = if needs_shape { state.result_shape(entry).digest.to_u64() } else { 0 };
     Function {
         name,

@@ -4,9 +4,8 @@
 //! random, the rerun returns other bytes, and the call fails. Nobody has seen the first result, so
 //! the group takes the second, and is combined again.
 
-use allhands_session::remote;
-
 use super::operand::{Operand, decode};
+use crate::backend::arrays;
 use crate::error::Result;
 use crate::function::Arg;
 
@@ -24,7 +23,7 @@ impl<R: Arg> Group<'_, R> {
     /// Whether this group must be kept for as long as `result`, which was made from it. The session
     /// then keeps the same data for a rerun, so its limit on memory applies.
     pub(super) fn is_needed_for(&self, result: &Operand<R>) -> bool {
-        result.stored().is_some_and(remote::has_lineage)
+        result.stored().is_some_and(arrays::has_lineage)
             && self.operands.iter().any(|operand| operand.stored().is_some())
     }
 
@@ -32,7 +31,7 @@ impl<R: Arg> Group<'_, R> {
     pub(super) fn replace_lost(&mut self) -> Result<bool> {
         let mut has_changed = false;
         for (place, operand) in self.operands.iter_mut().enumerate() {
-            if !operand.stored().is_some_and(remote::is_lost) {
+            if !operand.stored().is_some_and(arrays::is_lost) {
                 continue;
             }
             let recombiner = self.recombiners.iter_mut().find(|(other, _)| *other == place);

@@ -6,11 +6,11 @@ use allhands_calls::inbox::ArrivedSegment;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_WEIGHT_DIVISOR};
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::DONE;
-use allhands_session::blobs::SessionBlobs;
 use bytes::Bytes;
 
 use super::operand::{Long, Operand};
 use super::tree::FAN_IN;
+use crate::backend::Link;
 use crate::cluster::Cluster;
 use crate::error::{Result, RunError};
 use crate::function::call::CallSource;
@@ -155,7 +155,7 @@ impl LevelRun {
 /// Whether the result in `row`, which has these `bytes`, is no `Err` and has no handles. The next
 /// call keeps an array or an execution alive only if it has encoded the handle itself.
 fn is_plain_data(run: &Run, arrived: &ArrivedSegment, row: u32, bytes: &[u8]) -> bool {
-    let Some(cluster) = run.backend.blobs().map(SessionBlobs::cluster) else { return false };
+    let Some(cluster) = run.backend.link().map(Link::id) else { return false };
     arrived.outcomes.tag_and_value(row).is_some_and(|(tag, _)| tag == DONE)
         && !has_arrays(arrived, row)
         && !may_contain_handle(bytes, cluster)

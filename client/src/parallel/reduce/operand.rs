@@ -6,10 +6,10 @@ use std::sync::Arc;
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::segment::{DONE, FAILED};
-use allhands_session::remote;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::backend::arrays;
 use crate::error::{Error, Result, TaskError, TaskErrorKind};
 use crate::function::Arg;
 use crate::overhead;
@@ -73,7 +73,7 @@ impl<R: Arg> Operand<R> {
 
     /// The other value that the rerun of a lost result has returned, if any.
     pub(super) fn take_replacement(&self) -> Option<Result<Self>> {
-        let (segment, arrays) = remote::take_replacement(self.stored()?)?;
+        let (segment, arrays) = arrays::take_replacement(self.stored()?)?;
         let holds_arrays = arrays.len() > 1;
         let outcome = Outcomes::from_segment(segment.clone()).with_arrays(arrays);
         outcome.with_arrays_in_scope(|| match Long::of_row(&outcome, 0) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use allhands_calls::context;
 use allhands_calls::promise::referenced;
+use allhands_calls::running::panics;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Dependency, DependencyKind, OutcomeReply, StandIn};
 use allhands_common::failure::{Cause, Failed};
@@ -18,7 +19,6 @@ use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, Segment, SegmentBuilder, split_argument_tag,
 };
 use allhands_common::wire::client::{CommittedTasks, DONE_WITH_BATCH, FromClient, ToClient};
-use allhands_executor::panics;
 use allhands_os::sync::Mutex;
 use allhands_session::thread::start_with_fake;
 use bytes::Bytes;
@@ -97,9 +97,9 @@ pub(crate) fn watched(manner: Manner) -> (Cluster, Arc<Mutex<Told>>) {
             fake.respond(message).await;
         }
     });
-    let cluster = Cluster::from_session(running);
+    let cluster = Cluster::from_link(crate::backend::Link::register(running));
     // Wait with a long timeout, because the session first reads and hashes this whole executable.
-    cluster.session().wait_attached(Duration::from_secs(60)).unwrap();
+    cluster.link().session().wait_attached(Duration::from_secs(60)).unwrap();
     (cluster, told)
 }
 

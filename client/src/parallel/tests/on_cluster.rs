@@ -517,7 +517,7 @@ fn calls_fail_promptly_when_the_local_cluster_shuts_down() {
         "the calls should fail promptly, but took {:?}",
         begun.elapsed()
     );
-    assert!(cluster.session().has_ended());
+    assert!(cluster.link().session().has_ended());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::mpsc::{TrySendError, sync_channel};
 use std::thread;
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
-use allhands_os::sync::Mutex;
+use allhands_portable::sync::Mutex;
 use serde::ser::{Error as _, Serialize, SerializeTupleStruct, Serializer};
 
 use super::Refused;

@@ -1,6 +1,9 @@
 //! Limits how deeply values may be nested. serde is recursive, so a value that is too deep for the
 //! caller's stack is processed again on a larger stack.
 
+#[cfg(not(allhands_threads))]
+use stacker::grow as on_stack;
+
 use super::error::{Error, Result};
 
 /// The maximum nesting depth of a value. Each struct, variant, collection, newtype and `Some` is a
@@ -52,6 +55,19 @@ impl DepthBudget {
     }
 }
 
+/// `stacker` needs a C compiler for the target, which a build on threads must do without.
+#[cfg(all(allhands_threads, not(all(windows, target_arch = "aarch64"))))]
+fn on_stack(bytes: usize, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let stack = corosensei::stack::DefaultStack::new(bytes).map_err(|_| Error::too_deep())?;
+    corosensei::on_stack(stack, work)
+}
+
+/// No library switches stacks there without C.
+#[cfg(all(windows, target_arch = "aarch64"))]
+fn on_stack(_: usize, _: impl FnOnce() -> Result<()>) -> Result<()> {
+    Err(Error::too_deep())
+}
+
 /// Calls `attempt` on a larger stack with a larger depth budget. If the value is still too deep,
 /// tries once more with the maximum.
 #[cold]
@@ -59,7 +75,7 @@ pub(super) fn retry_on_larger_stack(
     attempt: &mut dyn FnMut(DepthBudget) -> Result<()>,
 ) -> Result<()> {
     let mut with = |levels| {
-        stacker::grow(levels as usize * STACK_BYTES_PER_LEVEL, || attempt(DepthBudget::new(levels)))
+        on_stack(levels as usize * STACK_BYTES_PER_LEVEL, || attempt(DepthBudget::new(levels)))
     };
     // Try a small stack first, since few values need the address space of the full one.
     match with(NESTING_DEPTH_MAX / 16) {

@@ -10,7 +10,7 @@ use std::any::TypeId;
 use std::cell::Cell;
 
 use allhands_common::sorted::SortedMap;
-use allhands_os::sync::Mutex;
+use allhands_portable::sync::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

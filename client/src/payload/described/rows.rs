@@ -7,7 +7,7 @@
 
 use std::any::{Any, TypeId, type_name};
 
-use allhands_os::buffer::allocate_buffer;
+use allhands_calls::platform::allocate_buffer;
 use bytemuck::Pod;
 
 use super::{

@@ -1,10 +1,9 @@
 //! Finds the strings in an encoded value, which may be names of files.
 
-use allhands_os::observe::PATH_BYTES_MAX;
-
 use super::TEXT;
 use super::depth::DepthBudget;
 use super::parse::{Parser, ValueHeader};
+use crate::backend::files::PATH_BYTES_MAX;
 
 /// A value with more strings than this is data, and no list of files.
 const TEXTS_MAX: usize = 10_000;

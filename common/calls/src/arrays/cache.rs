@@ -1,7 +1,6 @@
 //! An executor's cache of mappings for later tasks. Eviction is LRU. The cache is emptied when the
 //! worker needs the space.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::thread;
 
@@ -21,21 +20,6 @@ static MAPS_MAX: LazyLock<usize> = LazyLock::new(|| {
 const CACHED_BYTES_MAX: u64 = 8 << 30;
 
 static CACHED_MAPPINGS: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
-
-/// When a mapping was last used, on a counter that all mappings share.
-#[derive(Debug, Default)]
-pub struct LastUsed(AtomicU64);
-
-impl LastUsed {
-    pub fn touch(&self) {
-        static USE_COUNTER: AtomicU64 = AtomicU64::new(1);
-        self.0.store(USE_COUNTER.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
-    }
-
-    fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// Caches `mapping`, and evicts others if necessary.
 pub fn insert(mapping: &Arc<Mapping>) {

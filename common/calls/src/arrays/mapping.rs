@@ -8,28 +8,26 @@
 
 use std::cell::RefCell;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
-use allhands_common::blob::{BlobId, BlobRef, Content, FileRef};
+use crate::platform::Blob;
+use crate::platform::{FileInPlace, InPlaceError};
+use crate::platform::{Map, PrivateMap};
+use allhands_common::blob::{BlobId, BlobRef, Content};
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::ClusterId;
 use allhands_common::limit::SESSION_PINS_MAX;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::KeepRequest;
-use allhands_os::sync::{Mutex, MutexGuard};
-use allhands_store::blobs::Blob;
-use allhands_store::in_place::{FileInPlace, InPlaceError};
-use allhands_store::map::{FileRange, Map, PrivateMap, install_sigbus_handler};
+use allhands_portable::sync::{Mutex, MutexGuard};
 use allhands_variables::ALLHANDS_CLUSTER;
 
-use super::cache::{self, LastUsed};
+use super::loan::{Loan, keep_for_later_tasks};
 use super::transport::{BlobOfferGuard, BlobPinner, RemoteBlob};
 use super::{handles, task};
-use crate::arrays::blob_socket::{self, LentRange};
 use crate::context;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -62,10 +60,8 @@ pub enum Origin {
     Remote(Box<dyn RemoteBlob>),
     /// The bytes are in a user's file that this process has opened.
     InPlace { file: Arc<FileInPlace>, offers: FileOfferGuards },
-    /// The worker has passed this executor an open file. The fields are the descriptor, the offset
-    /// of the mapped bytes in the file, and its `FileRef` if it is a user's file that is used
-    /// in place.
-    Lent(OwnedFd, u64, Option<FileRef>),
+    /// A task has borrowed the bytes.
+    Lent(Loan),
 }
 
 /// A blob that this process has put into a store for a cluster. The store keeps the blob until this
@@ -124,7 +120,9 @@ pub fn too_many_pins_message() -> String {
 impl Mapping {
     /// Maps a whole file.
     pub fn from_file_in_place(file: Arc<FileInPlace>) -> Result<Arc<Self>> {
-        install_sigbus_handler();
+        #[cfg(unix)]
+        allhands_portable::sigbus::install_handler();
+
         let file_ref = file.file_ref();
         let mapped = 0..file_ref.bytes;
         let map = file.map(mapped.clone()).map_err(Error::data)?;
@@ -209,16 +207,7 @@ impl Mapping {
             Origin::Put(stored) => return Ok(stored.blob_ref()),
             Origin::Remote(remote) => return Ok(remote.blob_ref()),
             Origin::InPlace { file, .. } => file.manifest()?,
-            Origin::Lent(file, ..) => {
-                let path = path_of(file);
-                let copying = |source| InPlaceError::Io {
-                    path: path.clone(),
-                    what: "duplicating the file descriptor",
-                    source,
-                };
-                let file = file.try_clone().map_err(copying)?;
-                FileInPlace::from_fd(file, &path)?.manifest()?
-            }
+            Origin::Lent(loan) => return loan.to_blob_ref(),
         };
         Ok(BlobRef { id: manifest.id(), bytes: manifest.bytes() })
     }
@@ -327,8 +316,9 @@ impl Mapping {
     /// mapped.
     pub const fn is_in_place(&self) -> bool {
         match &self.origin {
-            Origin::InPlace { .. } | Origin::Lent(_, _, Some(_)) => true,
-            Origin::Put(_) | Origin::Remote(_) | Origin::Lent(_, _, None) => false,
+            Origin::InPlace { .. } => true,
+            Origin::Lent(loan) => loan.is_in_place(),
+            Origin::Put(_) | Origin::Remote(_) => false,
         }
     }
 
@@ -353,9 +343,9 @@ impl Mapping {
             Origin::Put(stored) => stored.blob.file_range(range.clone()).map_err(Error::data)?,
             Origin::Remote(remote) => remote.file_range(range).map_err(Error::blob)?,
             Origin::InPlace { file, .. } => file.file_range(range.clone()).map_err(Error::data)?,
-            Origin::Lent(file, offset, _) => {
-                let file = file.try_clone().map_err(Error::data)?;
-                FileRange { file, offset: offset + (range.start - self.mapped_range.start), bytes }
+            Origin::Lent(loan) => {
+                let skipped = range.start - self.mapped_range.start;
+                loan.file_range(skipped, bytes).map_err(Error::data)?
             }
         };
         file.map_private().map_err(Error::data)
@@ -368,17 +358,8 @@ impl Mapping {
             Origin::InPlace { file, .. } => {
                 file.check_unchanged().map_err(|_| changed(file.path().to_owned()))
             }
-            Origin::Lent(file, _, Some(expected)) => {
-                let now = file
-                    .try_clone()
-                    .ok()
-                    .and_then(|file| FileInPlace::from_fd(file, Path::new("")).ok());
-                match now.is_some_and(|now| now.file_ref() == *expected) {
-                    true => Ok(()),
-                    false => Err(changed(path_of(file))),
-                }
-            }
-            Origin::Put(_) | Origin::Remote(_) | Origin::Lent(_, _, None) => Ok(()),
+            Origin::Lent(loan) => loan.changed_path().map_or(Ok(()), |path| Err(changed(path))),
+            Origin::Put(_) | Origin::Remote(_) => Ok(()),
         }
     }
 
@@ -388,10 +369,19 @@ impl Mapping {
     }
 }
 
-/// The path of an open file, for messages.
-fn path_of(file: &OwnedFd) -> PathBuf {
-    let link = allhands_os::proc::descriptor_path(std::os::fd::AsFd::as_fd(file));
-    std::fs::read_link(&link).unwrap_or(link)
+/// When a mapping was last used, on a counter that all mappings share.
+#[derive(Debug, Default)]
+pub struct LastUsed(AtomicU64);
+
+impl LastUsed {
+    pub fn touch(&self) {
+        static USE_COUNTER: AtomicU64 = AtomicU64::new(1);
+        self.0.store(USE_COUNTER.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// The guards that let remote workers fetch a user's file, one for each cluster. They live as long
@@ -510,15 +500,13 @@ pub fn map_blob(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
 
 fn borrow_and_cache(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
     let mapping = borrow_uncached(content, range)?;
-    cache::insert(&mapping);
+    keep_for_later_tasks(&mapping);
     Ok(mapping)
 }
 
 fn borrow_uncached(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
-    let LentRange { byte_range, file, in_place_file } = blob_socket::borrow_range(content, range)?;
-    let map = file.map().map_err(|error| Cause::Unlent { message: chain(&error) })?;
-    let origin = Origin::Lent(file.file, file.offset, in_place_file);
-    Ok(register(Mapping::new(content, byte_range, Some(map), origin)))
+    let (loan, mapped_range, map) = Loan::take(content, range)?;
+    Ok(register(Mapping::new(content, mapped_range, Some(map), Origin::Lent(loan))))
 }
 
 /// Maps an array that a task of this process has just stored with its worker. The mapping is not

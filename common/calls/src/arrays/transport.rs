@@ -6,11 +6,11 @@ use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::platform::{FileRange, Map};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::failure::Cause;
 use allhands_common::id::ClusterId;
 use allhands_common::wire::client::KeepRequest;
-use allhands_store::map::{FileRange, Map};
 
 /// Pins blobs on workers, so that they are kept for this process.
 pub trait BlobPinner: Debug + Send + Sync {

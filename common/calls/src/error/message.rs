@@ -63,6 +63,12 @@ impl fmt::Display for Kind {
                 "cannot open a cluster inside a task: call `Parallel` or `submit` directly; they \
                  use the cluster that runs the task",
             ),
+            Self::BeyondThreads(what) => write!(
+                f,
+                "{what} is not available, because this build of allhands runs calls on the \
+                 program's own threads: do without it, or build the program for Linux, without \
+                 `--cfg allhands_threads`"
+            ),
             Self::NoEmbedded => f.write_str(
                 "no cluster is configured, and this program was built without an embedded one: set \
                  ALLHANDS_CLUSTER, or build allhands with its feature `embedded`",

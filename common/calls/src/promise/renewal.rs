@@ -90,7 +90,7 @@ impl Outcome {
         let stored = (self.tag == STORED).then(|| BlobRef::from_bytes(&self.bytes)).flatten();
         let arrays = self.arrays.iter().filter_map(|array| match array.origin() {
             Origin::Remote(remote) => Some(remote.blob_ref()),
-            Origin::Put(_) | Origin::InPlace { .. } | Origin::Lent(..) => None,
+            Origin::Put(_) | Origin::InPlace { .. } | Origin::Lent(_) => None,
         });
         arrays.chain(stored).map(|blob| DataId::Blob(blob.id)).chain(resident)
     }

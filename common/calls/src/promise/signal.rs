@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
-use allhands_os::sync::{Condvar, Mutex};
+use allhands_portable::sync::{Condvar, Mutex};
 
 /// A flag that wakes one thread.
 #[derive(Debug, Default)]

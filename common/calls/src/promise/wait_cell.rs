@@ -3,7 +3,7 @@
 use std::sync::{OnceLock, Weak};
 use std::task::Waker;
 
-use allhands_os::sync::{Mutex, MutexGuard};
+use allhands_portable::sync::{Mutex, MutexGuard};
 
 /// A value that is set once. Waiters are notified in no particular order.
 #[derive(Debug)]
@@ -97,6 +97,11 @@ impl<T> WaitCell<T> {
             && waiters.iter().any(|old| matches!(old, Waiter::Wake(old) if old.will_wake(new)))
         {
             return;
+        }
+
+        // A million calls may depend on one execution.
+        if let Waiter::Run(_) = waiter {
+            return waiters.push(waiter);
         }
         match waiters.iter_mut().find(|old| old.is_abandoned()) {
             Some(old) => *old = waiter,

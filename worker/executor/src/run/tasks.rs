@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
+pub use allhands_calls::running::TaskCallError;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::options::Inputs;
@@ -29,7 +30,6 @@ use allhands_common::wire::note::Line;
 use allhands_os::cell::{Running, monotonic_us};
 use allhands_os::own_threads;
 use bytes::Bytes;
-use calls::CALLS_MAX;
 
 use super::lanes::ActiveLoad;
 use super::seats::{Seat, TaskGuard};
@@ -41,7 +41,7 @@ use crate::workspace;
 pub(super) use calls::{TaskCalls, has_only_submitted, has_unseen_forwarder};
 pub(crate) use calls::{record_request, watch_forwarder};
 pub use calls::{requeue_unfinished, submit, take_calls_to_check};
-pub(crate) use waits::yielding;
+pub use waits::yielding;
 pub use waits::{block, block_while};
 
 /// How long a task may poll for a missing outcome before it yields its lane.
@@ -325,47 +325,6 @@ pub(super) fn current_seat() -> Option<(Arc<Seat>, StartedTaskRef)> {
 /// Calls `act` with the task for which this thread acts. The task cannot end meanwhile.
 fn with_task<R>(act: impl FnOnce(&mut TaskGuard<'_>) -> R) -> Result<R, TaskCallError> {
     Ok(act(&mut TaskHandle::of_thread()?.lock_if_running()?))
-}
-
-/// Why a task cannot submit or wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TaskCallError {
-    /// The call was not made on the task's own thread, which an interpreter such as Python
-    /// requires.
-    #[error(
-        "executions must be submitted and awaited on the task's own thread: do that before or \
-         after the work is spread over threads"
-    )]
-    AnotherThread,
-    /// The caller is on a thread that may belong to several tasks.
-    #[error(
-        "cannot tell which task this thread works for, because tasks share its process: take `let \
-         context = allhands::context();` on the task's own thread, and make this call inside \
-         `context.enter(|| ...)`"
-    )]
-    UnknownTask,
-    /// The caller is on a thread that has outlived its task.
-    #[error(
-        "the task that this thread worked for has ended: let a task join its threads before it \
-         returns"
-    )]
-    Ended,
-    /// The task was cancelled.
-    #[error("the task was cancelled while it waited")]
-    Cancelled,
-    /// The task has reached its limit of calls.
-    #[error(
-        "a task may submit at most {max} calls one by one: use `Parallel`, which has no such \
-         limit, or spread the calls over several tasks",
-        max = CALLS_MAX
-    )]
-    TooManyCalls,
-    /// A thread that is needed for waiting cannot be started.
-    #[error(
-        "cannot start a thread to run other tasks while this task waits: raise `ulimit -u` on the \
-         worker, or `pids.max` of the worker's cgroup"
-    )]
-    NoThread,
 }
 
 /// Whether this thread's task may return `Pending` for an outcome. `false` if the awaiting future

@@ -120,7 +120,7 @@ pub(crate) fn run_on_this_thread(link: Link, worker: Pid) -> io::Result<()> {
 
 fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
     let Link { reader, writer, cell, worker, lanes, is_exclusive } = link;
-    panics::install();
+    panics::install_in_executor();
     let executor = Arc::new(Executor {
         print_marks: PrintMarks::new(&cell, lanes)?,
         cell,

@@ -268,7 +268,7 @@ impl TestCluster {
         let running =
             start(source, SessionTimeouts { leader_timeout: DEADLINE, lease: None }).unwrap();
         running.session.wait_attached(DEADLINE).unwrap();
-        Cluster::from_session(running)
+        Cluster::from_link(crate::backend::Link::register(running))
     }
 }
 
@@ -394,5 +394,5 @@ fn wait(
 
 /// Returns the blobs that the program `client` holds for its cluster.
 pub(super) fn holdings(client: &Cluster) -> Holdings {
-    client.blobs().data_plane().unwrap().holdings().unwrap()
+    client.link().blobs().data_plane().unwrap().holdings().unwrap()
 }

@@ -28,7 +28,7 @@ fn made(worker: &TestWorker, bytes: usize) -> (BlobRef, Vec<u8>) {
 
 /// A handle on the blob, like one that is decoded from a task's outcome.
 fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
-    let data_plane = client.blobs().data_plane().unwrap();
+    let data_plane = client.link().blobs().data_plane().unwrap();
     assert!(data_plane.session().pin_blob(KeepRequest {
         blob,
         replicas,

@@ -356,7 +356,8 @@ impl Load {
         executor: &Arc<Executor>,
     ) -> Option<Box<Cause>> {
         let failed = self.options().surroundings.initializer.as_ref().and_then(|initializer| {
-            let run = || initializer::run(initializer, self.batch.id).err();
+            let run =
+                || initializer::run(initializer, self.batch.id, workspace::note_initialized).err();
             current.run_without_timeout(executor, run)
         });
         last_error::set_should_format(self.should_format_errors());

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_calls::promise::Promise;
+use allhands_calls::running::CALLS_MAX;
 use allhands_calls::writer::CallSegment;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::hash_map::HashMap;
@@ -19,11 +20,6 @@ use super::{TaskCallError, watch_all, with_task};
 use crate::call_batch::CallBatch;
 use crate::run::seats::TaskGuard;
 use crate::{initializer, workspace};
-
-/// The most calls that one task may submit individually. Every coordinator remembers each call
-/// until the task has ended, so that a retry finds it. That costs about 150 bytes a call, or a
-/// kilobyte if the call's outcome is not a plain value.
-pub(super) const CALLS_MAX: u32 = 1 << 21;
 
 /// Roughly how many calls may be unfinished. Each costs a kilobyte.
 const UNFINISHED_CALLS_MAX: usize = 1 << 16;
@@ -103,12 +99,6 @@ pub(crate) fn watch_forwarder(promise: &Arc<Promise>) -> Result<(), TaskCallErro
 pub(in crate::run) fn has_unseen_forwarder() -> bool {
     let forwarders = with_task(|guard| std::mem::take(&mut guard.state.calls.forwarders));
     forwarders.is_ok_and(|all| all.iter().any(|promise| promise.settled().is_none()))
-}
-
-impl From<TaskCallError> for BatchEnd {
-    fn from(error: TaskCallError) -> Self {
-        Self::TaskCannotWait(error.to_string())
-    }
 }
 
 /// Submits calls from this thread's task. Returns the batch's id, and the call number that later

@@ -66,13 +66,13 @@ impl WaitHandle {
 
 /// Wraps the future of a task that is bound to its thread. The task gives up its lane while it
 /// awaits outcomes, and the thread keeps driving its timers and sockets.
-pub(crate) struct Yielding<F> {
+struct Yielding<F> {
     future: F,
     current_wait: Option<WaitHandle>,
 }
 
 /// Wraps `future`, which must be the whole task, in a [`Yielding`].
-pub(crate) const fn yielding<F: Future>(future: F) -> Yielding<F> {
+pub const fn yielding<F: Future + Unpin>(future: F) -> impl Future<Output = F::Output> {
     Yielding { future, current_wait: None }
 }
 

@@ -16,20 +16,32 @@ use std::thread::{self, Thread};
 use tokio::runtime::{Handle, Runtime};
 use tokio::task::LocalSet;
 
-use crate::driver;
-use crate::run::tasks;
+use super::driver;
 
 thread_local! {
-    static RUNTIME: Runtime = driver::new_runtime();
+    static RUNTIME: OwnRuntime = OwnRuntime(Some(driver::new_runtime()));
+}
+
+/// The runtime of one thread, which is there until that ends.
+struct OwnRuntime(Option<Runtime>);
+
+impl Drop for OwnRuntime {
+    fn drop(&mut self) {
+        // A runtime joins its blocking threads. On Windows none can end while this destructor runs.
+        if let Some(runtime) = self.0.take_if(|_| cfg!(windows)) {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 /// Waits for `future` on this thread.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    let future = tasks::yielding(Box::pin(future));
     if Handle::try_current().is_ok() {
         return park_on(future);
     }
-    RUNTIME.with(|runtime| LocalSet::new().block_on(runtime, future))
+    RUNTIME.with(|OwnRuntime(runtime)| {
+        LocalSet::new().block_on(runtime.as_ref().expect("the thread has not ended"), future)
+    })
 }
 
 /// Polls `future` on this thread, while the background runtime drives its timers and sockets.

@@ -15,7 +15,7 @@ thread_local! {
 }
 
 /// Sets whether errors of this thread's next tasks are formatted.
-pub(super) fn set_should_format(wanted: bool) {
+pub fn set_should_format(wanted: bool) {
     SHOULD_FORMAT.set(wanted);
 }
 
@@ -40,12 +40,12 @@ pub fn note_failed_call(text: &str) {
     FAILED_CALL.set(Some(text.replace('\n', " ")));
 }
 
-pub(super) fn take_failed_call() -> Option<String> {
+pub fn take_failed_call() -> Option<String> {
     FAILED_CALL.take()
 }
 
 /// Takes the text of the last recorded error.
-pub(super) fn take() -> String {
+pub fn take() -> String {
     IS_SET_BY_TASK.set(false);
     ERROR_TEXT.take()
 }

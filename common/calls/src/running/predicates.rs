@@ -3,8 +3,8 @@
 
 use allhands_common::failure::Cause;
 
-use crate::panics;
-use crate::program::{CallFn, CallStatus, Codec};
+use super::panics;
+use super::program::{CallFn, CallStatus, Codec};
 
 /// First argument of a retry predicate if the function returned `Err`. The second is the whole
 /// `Result`.

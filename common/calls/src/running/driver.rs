@@ -4,17 +4,18 @@
 use std::sync::OnceLock;
 use std::thread;
 
-use allhands_os::own_threads;
 use tokio::runtime::{Builder, Handle, Runtime};
 
+use crate::platform::spawn_own_thread;
+
 /// The runtime of the background thread, which lives as long as the process.
-pub(crate) fn runtime() -> &'static Handle {
+pub fn runtime() -> &'static Handle {
     static DRIVER: OnceLock<Handle> = OnceLock::new();
     DRIVER.get_or_init(|| {
         let runtime = new_runtime();
         let handle = runtime.handle().clone();
         let drive = move || runtime.block_on(std::future::pending::<()>());
-        match own_threads::spawn(thread::Builder::new().name("allhands-async".into()), drive) {
+        match spawn_own_thread(thread::Builder::new().name("allhands-async".into()), drive) {
             Ok(_) => handle,
             Err(error) => {
                 panic!("cannot start a thread for async tasks: {error}; raise `ulimit -u`")
@@ -23,7 +24,7 @@ pub(crate) fn runtime() -> &'static Handle {
     })
 }
 
-pub(crate) fn new_runtime() -> Runtime {
+pub fn new_runtime() -> Runtime {
     match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

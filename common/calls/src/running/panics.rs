@@ -9,11 +9,12 @@ use std::backtrace::Backtrace;
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::sync::Once;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use allhands_common::failure::Cause;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
-use allhands_os::abort_message;
+
+use crate::platform::abort_message;
 
 /// How many panics of one process get a backtrace. Resolving symbols takes a millisecond, and
 /// repeats add nothing.
@@ -26,6 +27,8 @@ const NON_STRING_PAYLOAD: &str = "the panic payload is not a string";
 
 static BACKTRACE_COUNT: AtomicU32 = AtomicU32::new(0);
 
+static IS_PROCESS_OF_TASKS: AtomicBool = AtomicBool::new(false);
+
 thread_local! {
     static IN_TASK: Cell<bool> = const { Cell::new(false) };
     static PANIC_SITE: RefCell<Option<PanicSite>> = const { RefCell::new(None) };
@@ -36,6 +39,12 @@ struct PanicSite {
     backtrace: String,
 }
 
+/// Like [`install`], for a process all of whose threads work for tasks.
+pub fn install_in_executor() {
+    IS_PROCESS_OF_TASKS.store(true, Ordering::Relaxed);
+    install();
+}
+
 /// Installs the panic hook, once per process.
 pub fn install() {
     static INSTALLED: Once = Once::new();
@@ -44,10 +53,12 @@ pub fn install() {
         std::panic::set_hook(Box::new(move |info| {
             // Record the message for every thread of an executor, because a backtrace may push it
             // out of the tail of stderr that the task's error quotes.
-            if IN_TASK.get() || crate::is_executor() {
+            if IN_TASK.get() || IS_PROCESS_OF_TASKS.load(Ordering::Relaxed) {
                 abort_message::record(&summary(info), STDERR_TAIL_BYTES_MAX);
             }
-            if IN_TASK.get() { record_site(info) } else { before(info) }
+
+            let ends_program = cfg!(all(allhands_threads, panic = "abort"));
+            if IN_TASK.get() && !ends_program { record_site(info) } else { before(info) }
         }));
     });
 }
@@ -115,7 +126,7 @@ fn trim_backtrace(full: &str) -> String {
 }
 
 /// The frames of a printed backtrace, each with its file if that is known.
-pub(crate) fn parse_frames(full: &str) -> Vec<String> {
+pub fn parse_frames(full: &str) -> Vec<String> {
     let mut frames: Vec<String> = Vec::new();
     for line in full.lines() {
         match line.trim_start().split_once(": ") {
@@ -132,10 +143,15 @@ pub(crate) fn parse_frames(full: &str) -> Vec<String> {
 }
 
 /// Formats `frames` up to the first that belongs to the executor.
-pub(crate) fn format_user_frames<'a>(frames: impl Iterator<Item = &'a String>) -> String {
+pub fn format_user_frames<'a>(frames: impl Iterator<Item = &'a String>) -> String {
     // A release build names inlined frames without their path, but with their file.
     let ours = |frame: &&String| {
-        let names = ["allhands_executor::", "allhands::function::", "client/src/function.rs"];
+        let names = [
+            "allhands_executor::",
+            "allhands_calls::running::",
+            "allhands::function::",
+            "client/src/function.rs",
+        ];
         names.iter().any(|name| frame.contains(name))
     };
     let users: Vec<&str> = frames.take_while(|frame| !ours(frame)).map(String::as_str).collect();

@@ -1,6 +1,6 @@
 //! Failed calls that the program never saw. They are reported when the session ends.
 //!
-//! A task's own failure counts unless it is [excused](super::wanted). That of a dependency counts
+//! A task's own failure counts unless it is excused. That of a dependency counts
 //! once, however many calls it has made fail. A *fault*, which is a failure that allhands itself
 //! has caused, counts until the program reads it. If it has kept a task's work from the program,
 //! the program then fails in any language.
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_calls::error::error_of_end;
+use crate::error::error_of_end;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
@@ -31,7 +31,7 @@ const FAULTS_MAX: usize = 10_000;
 const WHOLE_BATCH: u32 = u32::MAX;
 
 #[derive(Debug, Default, Clone)]
-pub(crate) struct UnobservedFailures {
+pub struct UnobservedFailures {
     /// The calls that have failed first, and so may have made others fail.
     unread: BTreeSet<TaskId>,
     /// A few of them, each with a description of the call and its error.
@@ -53,11 +53,11 @@ struct Faults {
 
 /// Set when the caller of a `Parallel` has read any of its failures, and so knows that it has
 /// failed.
-pub(crate) type ReadFlag = Arc<AtomicBool>;
+pub type ReadFlag = Arc<AtomicBool>;
 
 impl UnobservedFailures {
     /// The number of calls, and the description of the first.
-    pub(crate) fn count_and_first(&self) -> Option<(usize, String)> {
+    pub fn count_and_first(&self) -> Option<(usize, String)> {
         let faults = self.faults.values().filter(|it| !it.is_read.load(Ordering::Relaxed));
         let count = faults.clone().map(|it| it.count).sum::<usize>() + self.unread.len();
 
@@ -66,19 +66,27 @@ impl UnobservedFailures {
         Some((count, described.or_else(|| Some(format!("task {}", self.unread.first()?)))?))
     }
 
+    /// The line that tells the user of these failures, if there are any.
+    pub fn summary(&self) -> Option<String> {
+        let (calls, first) = self.count_and_first()?;
+        let first = self.fatal_fault().unwrap_or(&first);
+        Some(format!("calls that failed and were never awaited: {calls}; the first: {first}"))
+    }
+
     /// The description of an unread fault for which the program must fail.
-    pub(crate) fn fatal_fault(&self) -> Option<&str> {
+    pub fn fatal_fault(&self) -> Option<&str> {
         let mut unread = self.faults.values().filter(|it| !it.is_read.load(Ordering::Relaxed));
         unread.find(|it| it.is_fatal).map(|it| &*it.first)
     }
 
     /// Records the faults in `segment`, whose first row is the task `first`. `flag_of` takes a
     /// task's index, and returns `None` if the program has cancelled that task.
-    pub(super) fn record_faults(
+    pub fn record_faults(
         &mut self,
         first: TaskId,
         segment: &Segment,
         flag_of: impl Fn(u32) -> Option<ReadFlag>,
+        report_at_exit: fn(),
     ) {
         if self.faults.len() >= FAULTS_MAX {
             self.faults.retain(|_, it| !it.is_read.load(Ordering::Relaxed));
@@ -96,7 +104,7 @@ impl UnobservedFailures {
             let Some(is_read) = flag_of(index) else { continue };
             let is_fatal = matches!(cause, Cause::Program { .. } | Cause::BadResult { .. });
             if is_fatal {
-                crate::thread::report_failures_at_exit();
+                report_at_exit();
             }
             self.add_faults(
                 TaskId { index, ..first },
@@ -106,7 +114,13 @@ impl UnobservedFailures {
     }
 
     /// Records that `batch` has ended without outcomes for `count` calls, if that is a fault.
-    pub(super) fn record_end(&mut self, batch: BatchId, count: usize, end: &BatchEnd) {
+    pub fn record_end(
+        &mut self,
+        batch: BatchId,
+        count: usize,
+        end: &BatchEnd,
+        report_at_exit: fn(),
+    ) {
         let why = match end {
             BatchEnd::Closed => None,
             BatchEnd::Complete { remaining_tasks_error: Some(Failed { cause, .. }) } => {
@@ -115,7 +129,7 @@ impl UnobservedFailures {
             end => error_of_end(end).map(|error| error.to_string()),
         };
         if let Some(first) = why.filter(|_| count > 0) {
-            crate::thread::report_failures_at_exit();
+            report_at_exit();
             let faults = Faults { count, first, is_read: Arc::default(), is_fatal: true };
             self.add_faults(TaskId { batch, index: WHOLE_BATCH }, faults);
         }
@@ -128,14 +142,14 @@ impl UnobservedFailures {
     }
 
     /// Notes that the program has read the error of `task`.
-    pub(super) fn mark_read(&mut self, task: TaskId) {
+    pub fn mark_read(&mut self, task: TaskId) {
         self.faults.remove(&task);
         self.faults.remove(&TaskId { index: WHOLE_BATCH, ..task });
         self.forget_for_good(task);
     }
 
     /// Forgets the own failure of `task`, until a call that needs it fails.
-    pub(super) fn forget(&mut self, task: TaskId) {
+    pub fn forget(&mut self, task: TaskId) {
         if self.unread.remove(&task) {
             self.examples.retain(|(other, _)| *other != task);
         }
@@ -150,7 +164,13 @@ impl UnobservedFailures {
     }
 
     /// Records the tasks' own failures in `segment`, whose first row is the task `first`.
-    pub(super) fn record(&mut self, first: TaskId, segment: &Segment, excused: &[TaskRange]) {
+    pub fn record(
+        &mut self,
+        first: TaskId,
+        segment: &Segment,
+        excused: &[TaskRange],
+        report_at_exit: fn(),
+    ) {
         let failures = segment.tag_ranges().filter(|(tag, _)| matches!(*tag, ERROR | FAILED));
 
         for row in failures.flat_map(|(_, rows)| rows.start..rows.end) {
@@ -173,7 +193,7 @@ impl UnobservedFailures {
                 continue;
             }
 
-            crate::thread::report_failures_at_exit();
+            report_at_exit();
             if self.unread.insert(root) && self.examples.len() < EXAMPLES_MAX {
                 self.examples.push((root, describe(segment, row, cause)));
             }
@@ -228,7 +248,7 @@ mod tests {
         let segment = Segment::parse(segment.finish()).unwrap();
         let task = |index| TaskId { batch: BatchId([7; 16]), index };
         let mut unobserved = UnobservedFailures::default();
-        unobserved.record(task(0), &segment, &[]);
+        unobserved.record(task(0), &segment, &[], || ());
         let first = "f(2): returned Err(no such page)".to_owned();
         assert_eq!(unobserved.count_and_first(), Some((2, first)));
         unobserved.mark_read(task(2));
@@ -248,7 +268,7 @@ mod tests {
         let is_read = ReadFlag::default();
         let mut unobserved = UnobservedFailures::default();
         for index in 0..3 {
-            unobserved.record_faults(task(index), &segment, |_| Some(Arc::clone(&is_read)));
+            unobserved.record_faults(task(index), &segment, |_| Some(Arc::clone(&is_read)), || ());
         }
         unobserved.mark_read(task(0));
         assert_eq!(unobserved.count_and_first().unwrap().0, 2);

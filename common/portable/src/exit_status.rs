@@ -47,7 +47,7 @@ fn register() {
     IS_REGISTERED.get_or_init(add_handler);
 }
 
-#[cfg(target_env = "gnu")]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
 fn add_handler() {
     use std::ffi::{c_int, c_void};
 
@@ -62,13 +62,31 @@ fn add_handler() {
 }
 
 /// Only glibc tells a handler the status.
-#[cfg(not(target_env = "gnu"))]
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 fn add_handler() {
     extern "C" fn exits_somehow() {
-        exits(None);
+        if !are_other_threads_killed() {
+            exits(None);
+        }
     }
     // SAFETY: the handler is a plain function that does not unwind.
     unsafe { libc::atexit(exits_somehow) };
+}
+
+/// `process::exit` on Windows may get here after it has killed all other threads, in the midst of
+/// whatever they were doing and with their locks held.
+#[cfg(windows)]
+fn are_other_threads_killed() -> bool {
+    #[link(name = "ntdll")]
+    unsafe extern "system" {
+        safe fn RtlDllShutdownInProgress() -> u8;
+    }
+    RtlDllShutdownInProgress() != 0
+}
+
+#[cfg(not(any(windows, all(target_os = "linux", target_env = "gnu"))))]
+const fn are_other_threads_killed() -> bool {
+    false
 }
 
 fn exits(status: Option<u8>) {
@@ -85,13 +103,13 @@ fn exits(status: Option<u8>) {
     }
 }
 
-#[cfg(target_env = "gnu")]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
 unsafe fn exit_again() {
     // SAFETY: glibc goes on with the remaining handlers, and takes the later status.
     unsafe { libc::exit(1) }
 }
 
-#[cfg(not(target_env = "gnu"))]
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 unsafe fn exit_again() {
     // SAFETY: neither function has preconditions.
     unsafe { libc::fflush(std::ptr::null_mut()) };

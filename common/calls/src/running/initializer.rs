@@ -6,17 +6,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_calls::arrays::mapping::{self, Mapping};
-use allhands_calls::arrays::task;
+use crate::arrays::mapping::{self, Mapping};
+use crate::arrays::task;
 use allhands_common::failure::Cause;
 use allhands_common::id::BatchId;
 use allhands_common::options::surroundings::{Initializer, InitializerArguments};
 use allhands_common::segment::{ARITY_MAX, Segment};
-use allhands_os::sync::Mutex;
+use allhands_portable::sync::Mutex;
 use bytes::Bytes;
 
-use crate::program::{self, CallStatus, Codec};
-use crate::{last_error, panics, workspace};
+use super::program::{self, CallStatus, Codec};
+use super::{last_error, panics};
 
 /// Other tasks wait for this lock while the initializer runs.
 static HISTORY: Mutex<History> = Mutex::new(History::NotRun);
@@ -57,7 +57,7 @@ impl Failure {
 
 /// Whether the initializer is running. Its own calls must not inherit it, because they would wait
 /// for it to finish.
-pub(crate) fn is_running() -> bool {
+pub fn is_running() -> bool {
     IS_RUNNING.load(Ordering::SeqCst)
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn is_running() -> bool {
 ///
 /// # Errors
 /// The initializer has failed.
-pub(crate) fn run(initializer: &Initializer, batch: BatchId) -> Result<(), Cause> {
+pub fn run(initializer: &Initializer, batch: BatchId, after_run: fn()) -> Result<(), Cause> {
     let mut history = HISTORY.lock();
     match &*history {
         History::Succeeded => return Ok(()),
@@ -76,7 +76,7 @@ pub(crate) fn run(initializer: &Initializer, batch: BatchId) -> Result<(), Cause
     IS_RUNNING.store(true, Ordering::SeqCst);
     let result = call(initializer);
     IS_RUNNING.store(false, Ordering::SeqCst);
-    workspace::note_initialized();
+    after_run();
 
     let Err(reason) = result else {
         *history = History::Succeeded;

@@ -1,4 +1,5 @@
-//! The executor's view of the user's program: functions that it finds by name and calls with bytes.
+//! The user's program as those who run tasks see it: functions that are found by name, and called
+//! with bytes.
 
 use std::fmt;
 use std::future::Future;
@@ -59,7 +60,7 @@ pub type CallFuture = Pin<Box<dyn Future<Output = (CallStatus, Vec<u8>)> + Send>
 pub enum CallStatus {
     /// `out` holds the result.
     Done,
-    /// [`store_pieces`](crate::store_pieces) has put the result in the worker's blob store; `out`
+    /// The executor's `store_pieces` has put the result in the worker's blob store; `out`
     /// holds a reference to the blob.
     Stored,
     /// The function returned `Err`; `out` holds the whole `Result`.
@@ -132,7 +133,7 @@ pub trait Callable: fmt::Debug + Sync {
 static PROGRAM: OnceLock<&'static dyn Program> = OnceLock::new();
 
 /// Sets the program in which functions are looked up.
-pub(crate) fn set(program: &'static dyn Program) {
+pub fn set(program: &'static dyn Program) {
     _ = PROGRAM.set(program);
 }
 
@@ -140,7 +141,7 @@ pub(crate) fn set(program: &'static dyn Program) {
 ///
 /// # Errors
 /// A readable explanation, if there is no such function.
-pub(crate) fn find(name: FunctionName) -> Result<&'static dyn Callable, String> {
+pub fn find(name: FunctionName) -> Result<&'static dyn Callable, String> {
     PROGRAM
         .get()
         .ok_or("this process is not set up to run tasks; this is a bug in allhands")?
@@ -148,14 +149,14 @@ pub(crate) fn find(name: FunctionName) -> Result<&'static dyn Callable, String> 
 }
 
 /// See [`Program::forget_arguments`].
-pub(crate) fn forget_arguments(batch: BatchId) {
+pub fn forget_arguments(batch: BatchId) {
     if let Some(program) = PROGRAM.get() {
         program.forget_arguments(batch);
     }
 }
 
 /// See [`Program::run_many`].
-pub(crate) fn run_many(tasks: &mut dyn FnMut()) {
+pub fn run_many(tasks: &mut dyn FnMut()) {
     match PROGRAM.get() {
         Some(program) => program.run_many(tasks),
         None => tasks(),
