@@ -23,6 +23,21 @@ jobs:
       - uses: ./.github/actions/prepare
       - run: .ci/run
 
+  laptops:
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-15, windows-2025]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@v2
+      - run: tests/threads/check native
+        shell: bash
+
   # The heavy steps run on Sundays, and on request.
   steps:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

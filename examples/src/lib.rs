@@ -1,6 +1,7 @@
 //! How examples are tested: as programs, with a directory and a cache of their own.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+use std::env::consts::EXE_EXTENSION;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -21,7 +22,7 @@ pub fn run_with(name: &str, arguments: &[&str]) -> (String, String) {
     if directory.ends_with("deps") {
         directory.pop();
     }
-    let program = directory.join("examples").join(name);
+    let program = directory.join("examples").join(name).with_extension(EXE_EXTENSION);
     let directory = tempfile::tempdir().unwrap();
     let cache = tempfile::tempdir().unwrap();
     let output = Command::new(&program)

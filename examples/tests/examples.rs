@@ -26,7 +26,7 @@ fn transform_example_returns_results_in_input_order() {
 fn files_example_reports_a_missing_file_among_its_results() {
     let text = run("files");
     assert!(text.contains("one: THIS IS FILE ONE"), "{text}");
-    assert!(text.contains("four: cannot be read: No such file"), "{text}");
+    assert!(text.contains("four: cannot be read: ") && text.contains("(os error 2)"), "{text}");
     assert!(text.contains("five: THIS IS FILE FIVE"), "{text}");
 }
 
