@@ -1,7 +1,8 @@
 //! The seam between the API and what runs its calls. A build has one of two back ends:
 //!
 //! * `cluster`, on Linux: a session with a cluster, and executors, which are other processes.
-//! * `threads`, on other systems and with `--cfg allhands_threads`: a pool of the program's threads.
+//! * `threads`, on other systems and with `--cfg allhands_threads`: a pool of the program's
+//!   threads.
 //!
 //! Both have the same modules, with the same items. Those of `cluster` say what each is for.
 //!
@@ -14,8 +15,8 @@
 //! | `files` | the files that tasks are given |
 //! | `jobs` | jobs that outlive the program |
 //!
-//! Above this seam, `cfg` only concerns how functions are listed and found, the check on statics, the stack
-//! for deep values, and the interface for Python.
+//! Above this seam, `cfg` only concerns how functions are listed and found, the check on statics,
+//! the stack for deep values, and the interface for Python.
 
 #[cfg(not(allhands_threads))]
 mod cluster;

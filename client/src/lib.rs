@@ -42,8 +42,8 @@
 //!
 //! # macOS and Windows
 //!
-//! There, and on Linux with `--cfg allhands_threads`, calls run on the program's own threads. Nothing
-//! is cached, and what needs other processes gives an error.
+//! There, and on Linux with `--cfg allhands_threads`, calls run on the program's own threads.
+//! Nothing is cached, and what needs other processes gives an error.
 //!
 //! # Features
 //!

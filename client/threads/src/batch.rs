@@ -104,7 +104,8 @@ impl Batch {
         &self.settings.policy
     }
 
-    /// Calls are as urgent as their caller. Otherwise all callers would start, and wait, before any.
+    /// Calls are as urgent as their caller. Otherwise all callers would start, and wait, before
+    /// any.
     pub(crate) fn priority(&self) -> i16 {
         self.policy().priority.max(self.origin.priority.unwrap_or(i16::MIN))
     }

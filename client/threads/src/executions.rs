@@ -85,7 +85,8 @@ pub(crate) fn settle_from(promise: &Arc<Promise>, mut task: TaskId) {
     }
 }
 
-/// The task that the outcome of `task` now depends on: the last in its chain of returned executions.
+/// The task that the outcome of `task` now depends on: the last in its chain of returned
+/// executions.
 pub(crate) fn last_of_chain(mut task: TaskId) -> TaskId {
     while let Some(next) = own_promise(task).and_then(|own| returned_task(own.settled()?)) {
         task = next;

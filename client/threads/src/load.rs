@@ -1,8 +1,8 @@
 //! A load: neighbouring tasks that one thread runs in turn.
 //!
 //! Quick tasks would spend their time on the scheduler's lock if each took it. So a thread takes
-//! many, and notes each outcome under the load's own lock. There the scheduler can take the finished
-//! outcomes and the unstarted tasks away at any moment, so a slow task holds up no other.
+//! many, and notes each outcome under the load's own lock. There the scheduler can take the
+//! finished outcomes and the unstarted tasks away at any moment, so a slow task holds up no other.
 
 use std::borrow::Cow;
 use std::sync::Arc;

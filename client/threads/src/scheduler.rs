@@ -1,7 +1,8 @@
-//! Decides which task runs when. It is used under the pool's lock, and so runs no code of the user's:
-//! what must be done is left in `actions`.
+//! Decides which task runs when. It is used under the pool's lock, and so runs no code of the
+//! user's: what must be done is left in `actions`.
 //!
-//! A task is *waiting* for its dependencies or its time, *ready* in its batch's queue, or in a load.
+//! A task is *waiting* for its dependencies or its time, *ready* in its batch's queue, or in a
+//! load.
 //!
 //! * `queue` orders the batches that have ready tasks.
 //! * `loads` starts and ends loads, and counts their slots. `stalls` opens spare slots.

@@ -277,8 +277,8 @@ fn note_awaited(token: Option<&TaskToken>, awaited: &[Awaited]) {
     }
 }
 
-/// Notes that this thread looks whether `awaited` has ended. A task may do so in a loop, and so never
-/// free its slot.
+/// Notes that this thread looks whether `awaited` has ended. A task may do so in a loop, and so
+/// never free its slot.
 pub fn note_polled(awaited: Awaited) {
     let token = current_token();
     note_awaited(token.as_ref(), &[awaited]);

@@ -2,8 +2,8 @@
 //!
 //! A task may wait for a thread that it has started, or for a lock of a task that waits, and so for
 //! calls that need a slot. Nothing tells that from a task that sleeps. So a spare slot is opened
-//! only in an idle process, and serves only a caller none of whose calls runs. That bounds the tasks
-//! beyond the slots by the callers.
+//! only in an idle process, and serves only a caller none of whose calls runs. That bounds the
+//! tasks beyond the slots by the callers.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -165,7 +165,8 @@ impl Scheduler {
         self.fail_selected(id, select, now);
     }
 
-    /// Cancels a single call. If it has ended, this still cancels the calls that it has left behind.
+    /// Cancels a single call. If it has ended, this still cancels the calls that it has left
+    /// behind.
     pub(crate) fn cancel_call(&mut self, task: TaskId) {
         self.stop(task.batch, Cause::Cancelled { reason: UNNEEDED.into() });
         self.cancel_orphans(self.attached_children(task).collect());
