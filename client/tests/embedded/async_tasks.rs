@@ -97,7 +97,7 @@ fn async_tasks_can_nest_a_thousand_deep_on_one_core() {
     let (depth, most) = one_slot().submit(deep::delayed(1000)).unwrap().ok().unwrap();
     assert_eq!(depth, 1000);
     assert!(
-        most < THREADS_MAX,
+        most < THREADS_MAX || cfg!(allhands_threads),
         "waiting tasks should hold no threads, but the executor has {most}"
     );
 }

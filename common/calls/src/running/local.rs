@@ -19,29 +19,17 @@ use tokio::task::LocalSet;
 use super::driver;
 
 thread_local! {
-    static RUNTIME: OwnRuntime = OwnRuntime(Some(driver::new_runtime()));
-}
-
-/// The runtime of one thread, which is there until that ends.
-struct OwnRuntime(Option<Runtime>);
-
-impl Drop for OwnRuntime {
-    fn drop(&mut self) {
-        // A runtime joins its blocking threads. On Windows none can end while this destructor runs.
-        if let Some(runtime) = self.0.take_if(|_| cfg!(windows)) {
-            runtime.shutdown_background();
-        }
-    }
+    static RUNTIME: Runtime = driver::new_runtime();
 }
 
 /// Waits for `future` on this thread.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    if Handle::try_current().is_ok() {
+    // In a pool each waiting task has a thread, and a runtime for each takes descriptors.
+    // Nor may Windows wait for the threads of a runtime while it ends the thread that owns it.
+    if cfg!(allhands_threads) || Handle::try_current().is_ok() {
         return park_on(future);
     }
-    RUNTIME.with(|OwnRuntime(runtime)| {
-        LocalSet::new().block_on(runtime.as_ref().expect("the thread has not ended"), future)
-    })
+    RUNTIME.with(|runtime| LocalSet::new().block_on(runtime, future))
 }
 
 /// Polls `future` on this thread, while the background runtime drives its timers and sockets.
