@@ -210,6 +210,7 @@ impl AdminClient {
             let AdminResponse::InProgress(what) = response else { return Ok(response) };
             anyhow::ensure!(Instant::now() < deadline, "{what}: see `allhands status`");
 
+            // The leader sends no notice of the change's end, so the command asks again.
             sleep(pause).await;
             pause = (2 * pause).min(Duration::from_secs(1));
         }

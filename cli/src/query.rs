@@ -73,7 +73,8 @@ use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 /// How long to wait for the other coordinators after the leader has responded.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often `status --check` asks a leader that has no slots.
+/// How often `status --check` asks a leader that has no slots. It has to ask, since a status is an
+/// answer and not a subscription.
 const SLOTS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn show_status(StatusArgs { check, query }: &StatusArgs) -> anyhow::Result<()> {

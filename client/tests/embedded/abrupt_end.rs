@@ -15,11 +15,14 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::ending::{ROLE, role};
 
+/// Keeps a thread alive until the signal or the exit under test ends its process.
 const FOR_EVER: Duration = Duration::from_secs(3600);
 
 #[allhands::task]
 fn write_late(file: PathBuf) {
     allhands::context().log(allhands::Level::Info, "begins", &[]);
+    // Long enough that an exit which does not wait leaves no file. One that waits passes at any
+    // length.
     std::thread::sleep(Duration::from_millis(200));
     std::fs::write(file, "").unwrap();
 }

@@ -20,6 +20,7 @@ use crate::support::{Dev, allhands, eventually, kill_9, output, run};
 /// The argument that makes this executable run the story that the next argument names.
 pub(crate) const AS_NIGHTLY: &str = "nightly";
 
+/// Keeps a call in its slot until the test ends the program.
 const FOR_EVER: Duration = Duration::from_secs(3600);
 
 /// For what is expected to succeed, and for what is not.
