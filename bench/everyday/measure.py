@@ -35,7 +35,7 @@ class Way(NamedTuple):
 def dev_cluster(commands: Path, home: Path, hidden: Path) -> Iterator[Path]:
     """Starts a cluster of the allhands in `commands`, to which the folder `hidden` looks empty."""
     hide = 'mount -t tmpfs none "$0" && exec "$@"'
-    flags = "dev --coordinators 1 --workers 2 --slots 1 --apart --dir".split()
+    flags = ["dev", "--coordinators", "1", "--workers", "2", "--slots", "1", "--apart", "--dir"]
     line = ["unshare", "-m", "sh", "-c", hide, hidden, commands / "allhands", *flags, home]
     with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as dev:
         try:

@@ -1,8 +1,8 @@
 """Futures of nested records, which are read as they complete."""
 
+import concurrent.futures
 import sys
 from concurrent.futures import ProcessPoolExecutor
-from concurrent.futures import as_completed
 from decimal import Decimal
 
 TAX = {"books": Decimal("0.07"), "tools": Decimal("0.19")}
@@ -18,5 +18,6 @@ def invoice(number):
 
 with ProcessPoolExecutor(2) as pool:
     numbers = {pool.submit(total, invoice(n)): n for n in range(3_000 * int(sys.argv[1]))}
-    totals = {numbers[future]: future.result() for future in as_completed(numbers)}
+    completed = concurrent.futures.as_completed(numbers)
+    totals = {numbers[future]: future.result() for future in completed}
 print(sum(totals.values()))
