@@ -172,7 +172,7 @@ class FuturePool:
         self._spare: OrderedDict[int, Future] = OrderedDict()
         self._may_grow = not _session.is_embedded()
         self._is_sending_spare = False
-        #: How long the latest successful call ran.
+        #: How long the latest call ran.
         self.last_call_seconds = 0.0
         #: A function that submits another call from the program's iterator, or returns False.
         self.submit_more: Callable[[], bool] = bool
@@ -218,6 +218,8 @@ class FuturePool:
             if on_unsendable:
                 on_unsendable(error)
         with self._lock:
+            if not self._queued:
+                self.window.expect(name)
             if is_sent := self._is_next_in_turn():
                 # Send first, so that creating the future overlaps with the network latency.
                 work = self._send_call(name, work)
@@ -328,6 +330,11 @@ class FuturePool:
 
     def _has_room(self) -> bool:
         return len(self._running) < self.window.limit
+
+    def _has_room_for(self, queued: Future | ExecutorMap) -> bool:
+        if isinstance(queued, Future):
+            self.window.expect(queued._name)
+        return self._has_room()
 
     def _may_send_next(self) -> bool:
         """Whether the next queued call may be sent: earlier `Executor.map` calls go first."""
@@ -462,7 +469,7 @@ class FuturePool:
     def _send(self) -> None:
         while self._spare and self._has_room():
             self._start_spare(next(iter(self._spare)))
-        while self._queued and self._has_room() and self._may_send_next():
+        while self._queued and self._has_room_for(self._queued[0]) and self._may_send_next():
             future = self._queued.popleft()
             if isinstance(future, ExecutorMap):
                 self._unfinished -= 1
@@ -680,10 +687,12 @@ class FuturePool:
         with self._lock:
             is_limited = self._queued or self._spare or self.window.is_far
             for number, seconds in completed:
-                del self._running[number]
+                future = self._running.pop(number)
                 if seconds and is_limited:
-                    self.window.adapt(seconds)
+                    self.window.adapt(future._name, seconds)
             self._unfinished -= len(completed)
+            if not self._unfinished:
+                self.window.expect("")
             completed.clear()
             if self._queued or self._spare:
                 self._send()

@@ -15,6 +15,9 @@ AHEAD_SECONDS = 0.01
 AHEAD_MIN = 2
 AHEAD_MAX = 128
 
+#: If a pool limits its calls, this many quick ones let each of its slots have another sent ahead.
+PROOF_CALLS = 4
+
 #: Above this round-trip time, extra calls are kept in flight to hide the latency.
 HIGH_LATENCY_SECONDS = 0.005
 
@@ -38,6 +41,9 @@ class Window:
         self._ahead = AHEAD_MIN
         #: With a concurrency limit: how many calls may be in flight for each call that may run.
         self._in_flight = 1.0
+        #: The function whose calls are being sent, and how many of them in a row have been quick.
+        self._function = ""
+        self._quick_calls = 0
         self.resize(slots)
 
     def resize(self, slots: int) -> None:
@@ -45,12 +51,26 @@ class Window:
         useful = max(slots, 1) * self._ahead
         # The cluster enforces `running_max`, so quick calls may wait there. Only the calls of a
         # single process must start in their order.
-        is_quick = self._ahead > AHEAD_MIN and self.running_max != 1 and not self.is_cancellable
-        for_each = max(self._in_flight, self._ahead if is_quick and not self.is_far else 1)
-        self.limit = min(useful, int((self.running_max or useful) * for_each))
+        is_quick = self._ahead > AHEAD_MIN and self.running_max != 1 and not self.is_far
+        waiting = self._ahead if is_quick else 1
 
-    def adapt(self, seconds: float) -> None:
-        """Adjust how many calls are sent ahead, given that one call takes `seconds`."""
+        # A call that is sent cannot be cancelled, so calls like it must have proved quick just now.
+        if self.is_cancellable:
+            waiting = min(waiting, self._quick_calls // PROOF_CALLS)
+        self.limit = min(useful, int((self.running_max or useful) * max(self._in_flight, waiting)))
+
+    def expect(self, function: str) -> None:
+        """Note the function of the next call, or "" if all calls have ended."""
+        if function != self._function:
+            self._function = function
+            self._quick_calls = 0
+            self.resize(self.slots)
+
+    def adapt(self, function: str, seconds: float) -> None:
+        """Adjust how many calls are sent ahead, given that one call has taken `seconds`."""
+        if function == self._function:
+            self._quick_calls = self._quick_calls + 1 if seconds < AHEAD_SECONDS else 0
+
         trips = self.round_trip / seconds if self.is_far else 0
         wanted = int(AHEAD_SECONDS / seconds) + (trips > 0.1) * (2 + int(1.5 * trips))
         self._ahead = max(min(wanted, self._ahead + 1, AHEAD_MAX), AHEAD_MIN)
