@@ -126,10 +126,6 @@ class _ValueFormatter:
         kind = type(value)
         if kind in _SCALAR_TYPES or (kind is int and value.bit_length() < 200):
             return repr(value)
-        if text := _opaque_text(kind):
-            return text
-        if kind.__name__ == "ndarray" and kind.__module__ == "numpy":
-            return _ndarray_text(value.shape, value.dtype)
         if kind is str:
             return repr(elide_middle(value, CHARACTERS_MAX))
         if kind is bytes or kind is bytearray:
@@ -142,6 +138,10 @@ class _ValueFormatter:
                 return f"{kind.__name__}()"
             inner = self._items(value, len(value), depth, items, self.value)
             return brackets[0] + inner + "," * (kind is tuple and len(value) == 1) + brackets[1]
+        if text := _opaque_text(kind):
+            return text
+        if kind.__name__ == "ndarray" and kind.__module__ == "numpy":
+            return _ndarray_text(value.shape, value.dtype)
         if kind is range or kind is slice:
             bounds = [value.start, value.stop, *([] if value.step in (1, None) else [value.step])]
             return f"{kind.__name__}({self._items(bounds, len(bounds), depth, 3, self.value)})"

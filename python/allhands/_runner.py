@@ -1,6 +1,7 @@
 """The main module of an executor process: it unpickles calls and runs them."""
 
 import faulthandler
+import gc
 import io
 import logging
 import math
@@ -29,7 +30,6 @@ from allhands._serialize._pickling import (
     Parcel,
     Reduced,
     ResultPickler,
-    pack,
     result_pickling_error,
     unpack,
 )
@@ -79,6 +79,9 @@ def main(loader: list[str]) -> None:
     _workspace.make_copies_writable()
     _lookup_hooks.guard_searches()
     context_applier = ContextApplier(loguru, Importer(_is_repeated_import))
+
+    # What is loaded by now stays to the end, where collecting it would take longer than many a job.
+    gc.freeze()
     _session.thread.is_loading = True
     _template.serve(context_applier.apply_to_template)
     _session.thread.is_loading = False
@@ -179,8 +182,7 @@ class _Runner:
         """Run a single call. If `arguments` is None, they are pickled in the first parcel."""
         captured = _output.begin(self._is_exclusive)
         self._current_batch = None
-        retry_when = None
-        is_loaded = False
+        retry_when = begun = None
         try:
             pickled = None if arguments else parcels.pop(0)
             self._apply_context(parcels[2:])
@@ -195,12 +197,12 @@ class _Runner:
             if duty:
                 _begin_recorded_function(prelude.function, args, kwargs)
 
-            is_loaded = True
             begun = time.perf_counter()
             value = _coroutines.result(as_scheduled(prelude.function)(*args, **kwargs or {}))
             return _pack_single_result(value, prelude, captured, time.perf_counter() - begun), None
         except BaseException as error:
-            parcel, _, raised = _pack_exception(error, captured, retry_when, not is_loaded)
+            report = b"" if begun is None else _run_report.pack(time.perf_counter() - begun, None)
+            parcel, _, raised = _pack_exception(error, captured, retry_when, begun is None, report)
             return parcel, raised
         finally:
             _end_task()
@@ -442,12 +444,17 @@ def _array_result(kind: type, shape: tuple[int, ...], dtype: str, order: str) ->
 
 
 def _pack_exception(
-    error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool
+    error: BaseException,
+    captured: _output.Said,
+    retry_when: Any,
+    breaks_pool: bool,
+    report: bytes = b"",
 ) -> PackedBatchOutcome:
     retry = retry_when is None
     with suppress(Exception):
         retry = retry or bool(retry_when(error))
     _workspace.explain(error)
     parts, trace = _exceptions.dump(error)
-    parcel = pack(((parts, trace, breaks_pool), captured.take()), Arrays())
+    outcome = (parts, trace, breaks_pool), captured.take()
+    parcel = ResultPickler(Arrays()).pack(outcome, prefix=report)
     return parcel, [], (error_text(error), retry)

@@ -71,6 +71,38 @@ def test_futures_honour_timeout_cancel_and_shutdown(tmp_path):
     assert (first.result(), third.cancelled(), (tmp_path / "ran").exists()) == (True, True, False)
 
 
+def test_quick_calls_do_not_keep_the_later_calls_of_a_limited_executor_from_being_cancelled(
+    tmp_path,
+):
+    go = tmp_path / "go"
+    go.touch()
+    with allhands.Executor(2) as executor:
+        # Without a cluster, two calls are a limit only if there are more cores.
+        executor._pool.window.running_max = 2
+        futures.wait([executor.submit(until, go.exists) for _ in range(500)])
+        executor._pool.wait()
+
+        go.unlink()
+        waiting = [executor.submit(until, go.exists) for _ in range(10)]
+        cancelled = [future.cancel() for future in waiting]
+        go.touch()
+    assert cancelled == [False] * 2 + [True] * 8
+
+
+def test_repeated_exceptions_each_have_their_own_message_and_line(executor):
+    def fail(n):
+        if n % 2:
+            raise ValueError(f"odd {n}")
+        raise ValueError(f"even {n}")
+
+    for n, future in enumerate([executor.submit(fail, n) for n in range(12)]):
+        kind = ("even", "odd")[n % 2]
+        trace = str(future.exception().__cause__)
+        assert trace.startswith("\nTraceback (most recent call last):\n")
+        assert trace.endswith(f"ValueError: {kind} {n}\n")
+        assert f"line {fail.__code__.co_firstlineno + 3 - n % 2}, in fail" in trace
+
+
 def test_exiting_program_waits_for_pending_calls_of_an_executor_with_an_initializer(program):
     ended = program("""
         import allhands

@@ -25,7 +25,7 @@ from typing import Any, TypeAlias
 
 from allhands._by_class import cached_by_class
 from allhands._errors import ClusterError
-from allhands._native import Array, Execution
+from allhands._native import Array, Execution, is_plain
 from allhands._serialize import _cloudpickle, _deferred, _libraries, _script
 from allhands._serialize._arrays import INLINE_BYTES_MAX, SCALAR_CONVERSIONS, Arrays, AttachedArrays
 from allhands._serialize._cloudpickle import CLASS_OF_ID, ID_OF_CLASS
@@ -422,9 +422,15 @@ def pack(value: object, arrays: Arrays, inline_bytes_max: float = INLINE_BYTES_M
     return ResultPickler(arrays).pack(value, inline_bytes_max)
 
 
-def dumps(value: object) -> bytes:
+def dumps(value: object, spares: dict[Any, Parcel | None] | None = None) -> bytes:
     """Pickle a value to self-contained bytes: even large arrays stay inside the pickle."""
-    data, arrays, executions = pack(value, Arrays(math.inf), math.inf)
+    # Making a pickler takes ten times as long as pickling such a value.
+    if is_plain(value) or (type(value) is type and _script.is_at_top_of_module(value)):
+        return pickle.dumps(value, 5)
+
+    pickler = ResultPickler(Arrays(math.inf))
+    pickler.spares = spares
+    data, arrays, executions = pickler.pack(value, math.inf)
     if arrays or executions:
         raise pickle.PicklingError(
             "cannot pickle an Execution outside a task's arguments or result"

@@ -583,5 +583,5 @@ def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) 
         if has_returned:
             return Outcome(error=error)
     if not has_returned:
-        return Outcome(error=_exceptions.load(*value))
+        return Outcome(error=_exceptions.load(*value), seconds=seconds)
     return Outcome(value, seconds=seconds)

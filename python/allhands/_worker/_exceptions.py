@@ -7,16 +7,26 @@ parameters. So this module skips `__init__`, unless the class defines its own pi
 import functools
 import pickle
 import traceback
+from collections.abc import Iterator
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
-from types import MemberDescriptorType
-from typing import Any, NamedTuple
+from types import CodeType, MemberDescriptorType, TracebackType
+from typing import Any, NamedTuple, TypeAlias
 
 from allhands._errors import RemoteTraceback, TaskError
 from allhands._native import STARTUP
-from allhands._serialize import _script
+from allhands._serialize import _installer, _script
 from allhands._serialize._pickling import Reduced, dumps
 from allhands._shipping._sources import withheld
+
+#: Where a frame was. Code objects of different files may be equal.
+_Place: TypeAlias = tuple[str, CodeType, int, int]
+
+#: The text of the tracebacks that this process has formatted, without their exceptions.
+_formatted_frames: dict[tuple[_Place, ...], str] = {}
+TRACEBACKS_MAX = 256
+
+_TITLE = "Traceback (most recent call last):\n"
 
 
 class Parts(NamedTuple):
@@ -36,7 +46,30 @@ class Parts(NamedTuple):
 
 def dump(error: BaseException) -> tuple[Parts, str]:
     """Serialize an exception. Returns its pickled parts and its formatted traceback."""
-    return _parts(error), "".join(traceback.format_exception(error))
+    return _parts(error), _trace(error)
+
+
+def _trace(error: BaseException) -> str:
+    """Format as Python does. That parses the source of each frame, so those are remembered."""
+    # A chain has several tracebacks, and the advice for a wrong name depends on the frame's names.
+    is_chain = error.__cause__ is not None or error.__context__ is not None
+    if is_chain or isinstance(error, BaseExceptionGroup | NameError):
+        return "".join(traceback.format_exception(error))
+
+    places = tuple(_places(error.__traceback__))
+    if (frames := _formatted_frames.get(places)) is None:
+        if len(_formatted_frames) >= TRACEBACKS_MAX:
+            _formatted_frames.clear()
+        lines = "".join(traceback.format_tb(error.__traceback__))
+        frames = _formatted_frames[places] = lines and _TITLE + lines
+    return frames + "".join(traceback.format_exception_only(error))
+
+
+def _places(entry: TracebackType | None) -> Iterator[_Place]:
+    while entry is not None:
+        code = entry.tb_frame.f_code
+        yield code.co_filename, code, entry.tb_lasti, entry.tb_lineno
+        entry = entry.tb_next
 
 
 def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
@@ -121,7 +154,7 @@ def _try_pickle(value: object, within: BaseException | None = None) -> bytes | N
         # An attribute may itself be an exception, such as `URLError.reason`.
         if within is not None and isinstance(value, BaseException) and value is not within:
             return dumps(Reduced(_exception, _parts(value)))
-        return dumps(value)
+        return dumps(value, _installer.spares)
     return None
 
 
