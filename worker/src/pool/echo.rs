@@ -5,8 +5,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
+use std::time::Duration;
 
 use allhands_agent::{JobClient, SpawnParams};
 use allhands_common::net::random;
@@ -20,6 +21,7 @@ use rustix::pipe::fcntl_setpipe_size;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
 
 use super::handle::ExecutorHandle;
 use super::line_sampler::LineSampler;
@@ -29,6 +31,13 @@ use crate::output_forwarder::OutputForwarder;
 /// A pipe's default capacity, and its enlarged capacity under heavy output. Each round trip to the
 /// program carries at most one pipe's contents.
 const PIPE_CAPACITIES: [usize; 2] = [64 << 10, 1 << 20];
+
+/// How long output gathers in a pipe after a short read. A reader that woke for each write would
+/// cost more than the task that prints.
+const GATHER_TIME: Duration = Duration::from_millis(2);
+
+/// After a read of this many bytes there is no such pause, in which the pipe would fill up.
+const LONG_READ_BYTES: usize = PIPE_CAPACITIES[0] / 2;
 
 /// Where the output of an executor goes.
 #[derive(Clone)]
@@ -59,7 +68,7 @@ impl Route {
 
 /// Forwards one output stream of an executor.
 pub(super) struct Echo {
-    pipe: AsyncFd<OwnedFd>,
+    pipe: OwnedFd,
     handle: Rc<ExecutorHandle>,
     route: Route,
     /// Whether bytes have left the pipe that are not printed yet.
@@ -86,8 +95,6 @@ impl Echo {
         tail: Option<Rc<RefCell<Tail>>>,
     ) -> io::Result<(Self, Listener)> {
         rustix::io::ioctl_fionbio(&pipe, true)?;
-        #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
-        let pipe = AsyncFd::with_interest(pipe, Interest::READABLE)?;
         let last_piece = PrintedOutput {
             stream: u64::from_le_bytes(random::bytes()?),
             sequence: 0,
@@ -104,20 +111,16 @@ impl Echo {
 
     /// Reads the stream to its end. `tell` gets the notes.
     pub(super) async fn listen(&self, mut listener: Listener, tell: impl AsyncFn(Vec<Note>)) {
+        let mut should_gather = false;
         loop {
             let flush = tokio::select! {
                 biased;
                 flush = listener.flush_requests.recv() => flush,
-                ready = self.pipe.readable() => {
-                    let is_empty = ioctl_fionread(&self.pipe) == Ok(0);
-                    if is_empty && let Ok(mut ready) = ready {
-                        ready.clear_ready();
-                    }
-                    None
-                }
+                () = self.wait_for_output(should_gather) => None,
             };
             let was_resting = flush.is_some() && self.is_executor_idle();
             let (mut bytes, has_ended) = self.read(listener.lines.as_mut());
+            should_gather = flush.is_none() && bytes.len() < LONG_READ_BYTES;
             if let Some(tail) = &listener.tail {
                 tail.borrow_mut().push(&bytes);
             }
@@ -146,6 +149,20 @@ impl Echo {
         }
     }
 
+    async fn wait_for_output(&self, should_gather: bool) {
+        if should_gather {
+            sleep(GATHER_TIME).await;
+        }
+
+        // Each write to a registered pipe wakes this thread, so it is registered only for the wait.
+        // If that fails, the pipe is read after each pause.
+        #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
+        let registered = AsyncFd::with_interest(self.pipe.as_fd(), Interest::READABLE);
+        if let Ok(pipe) = registered {
+            _ = pipe.readable().await;
+        }
+    }
+
     fn is_executor_idle(&self) -> bool {
         self.handle.cell.running_tasks(self.handle.lanes).next().is_none()
     }
@@ -153,7 +170,7 @@ impl Echo {
     /// Takes all that the pipe has. Also returns whether the stream has ended.
     fn read(&self, lines: Option<&mut LineSampler>) -> (Vec<u8>, bool) {
         let waiting = ioctl_fionread(&self.pipe).unwrap_or(0) as usize;
-        if (PIPE_CAPACITIES[0] / 2..=PIPE_CAPACITIES[0]).contains(&waiting) {
+        if (LONG_READ_BYTES..=PIPE_CAPACITIES[0]).contains(&waiting) {
             // This may fail, because the kernel limits the large pipes of a user.
             _ = fcntl_setpipe_size(&self.pipe, PIPE_CAPACITIES[1]);
         }
