@@ -158,7 +158,8 @@ impl AdminClient {
     /// Closes the connections, so that coordinators need not wait for a timeout.
     pub(crate) async fn close(&self) {
         // The timeout is needed because a dead coordinator never acknowledges the close.
-        let _ = timeout(CLOSE_TIMEOUT, self.endpoint.close("the command has finished")).await;
+        let _ =
+            timeout(CLOSE_TIMEOUT, self.endpoint.close_promptly("the command has finished")).await;
     }
 
     /// The coordinators' addresses as the user gave them, separated by commas.

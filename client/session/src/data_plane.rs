@@ -302,7 +302,7 @@ async fn serve(
     drop(transfer);
     _ = tokio::time::timeout(
         SHUTDOWN_TIMEOUT / 2,
-        endpoint.close("the client program is disconnecting"),
+        endpoint.close_promptly("the client program is disconnecting"),
     )
     .await;
 }

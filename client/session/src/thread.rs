@@ -323,7 +323,7 @@ async fn run_remote(
     dialled.wait_closed().await;
     _ = tokio::time::timeout(
         Duration::from_millis(500),
-        endpoint.close("the client program is disconnecting"),
+        endpoint.close_promptly("the client program is disconnecting"),
     )
     .await;
 }

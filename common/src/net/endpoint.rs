@@ -37,6 +37,9 @@ use fresh_ports::FreshPorts;
 use sockets::Sockets;
 pub(super) use sockets::udp_socket;
 
+/// The time in which closed connections send their last packet. They do that at their next turn.
+const NOTICE_TIME: Duration = Duration::from_millis(2);
+
 /// The maximum number of listening sockets for blob transfers. Each carries about 4 Gbit/s.
 pub const BULK_SOCKETS_MAX: usize = 8;
 
@@ -426,6 +429,20 @@ impl Endpoint {
     /// attempt has timed out.
     pub async fn close(&self, reason: &str) {
         self.close_with_code(CloseCode::ShuttingDown, reason).await;
+    }
+
+    /// As [`Self::close`], for a process that a user waits for. It returns once the peers have been
+    /// sent their notice. QUIC would stay for three more timeouts, some 80 ms, to repeat that. A
+    /// peer that misses it finds the connection idle instead.
+    pub async fn close_promptly(&self, reason: &str) {
+        let closing = self.close(reason);
+
+        // A tunnel's packets are still on their way through another process, which ends with us.
+        let tunnel = self.tunnel.as_ref();
+        if tunnel.is_some_and(|tunnel| tunnel.quic_endpoint.open_connections() > 0) {
+            return closing.await;
+        }
+        _ = tokio::time::timeout(NOTICE_TIME, closing).await;
     }
 
     /// As [`Self::close`], for a process with a fatal error.
