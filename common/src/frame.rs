@@ -69,6 +69,9 @@ pub const SERVES_VERSION: u16 = 22;
 /// other identities.
 pub const COLLECTION_VERSION: u16 = 22;
 
+/// The first protocol version whose workers [discard](crate::wire::worker::Order::Discard) blobs.
+pub const DISCARD_VERSION: u16 = 22;
+
 /// The first protocol version whose log may open namespaces to [teams](crate::teams).
 pub const TEAM_VERSION: u16 = 22;
 

@@ -21,6 +21,7 @@ use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::ClusterId;
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::sorted::SortedMap;
 use allhands_os::sync::{Mutex, MutexGuard};
 use allhands_store::blobs::{OpenStoreError, ReadError, Store};
@@ -217,6 +218,19 @@ impl Blobs {
             Content::Blob { id, .. } => self.lend_blob(id, range),
             Content::File(file) => self.lend_file(file, range),
         }
+    }
+
+    /// Deletes a blob, unless it is held, kept or mapped. Must be called inside a runtime.
+    pub(crate) fn discard(&self, id: &BlobId) {
+        let Some(removed) = self.store().ok().and_then(|store| store.remove_unmapped(id)) else {
+            return;
+        };
+        if let Some(fetcher) = &self.0.fetcher {
+            fetcher.announce(*id);
+        }
+
+        // Freeing the pages takes a while, and the worker's loop must go on.
+        spawn_blocking(move || drop(removed));
     }
 
     fn results(&self) -> MutexGuard<'_, ResultBlobs> {

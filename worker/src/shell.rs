@@ -776,6 +776,7 @@ impl Shell {
             Order::Forget { batch } => self.pool.forget(*batch),
             Order::Keep { blobs, needed_by } => self.blobs.keep_all(blobs.clone(), *needed_by),
             Order::Release { blobs } => self.blobs.release(blobs),
+            Order::Discard { blob } => self.blobs.discard(blob),
             Order::Fetched { batch, tasks } => self.blobs.release_tasks(*batch, tasks),
             Order::Committed { attempt, range } => {
                 self.blobs.release_unreferenced(*attempt, *range);

@@ -606,6 +606,9 @@ pub enum Order {
     /// Follows a `Run`, and says over how many slots to spread its range. Without this order, idle
     /// slots steal parts of the range.
     Spread { attempt: AttemptId, slots: u32 },
+    /// The leader knows of nobody who can ask for this blob. Delete it now, unless something on
+    /// this worker holds or maps it. Since [`DISCARD_VERSION`](crate::frame::DISCARD_VERSION).
+    Discard { blob: BlobId },
 }
 
 /// Why a worker keeps a blob.
@@ -690,6 +693,7 @@ impl HasBulk for ToWorker {
                         | Order::Release { .. }
                         | Order::NotReady { .. }
                         | Order::Spread { .. }
+                        | Order::Discard { .. }
                         | Order::Fetched { .. } => {}
                     }
                 }

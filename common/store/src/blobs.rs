@@ -342,6 +342,15 @@ impl Store {
         if index.is_unreferenced(&body) { self.remove_locked(&mut index, id) } else { None }
     }
 
+    /// As [`Store::remove_unused`], but only if no process has the blob mapped either. A task that
+    /// has may still return a handle on it.
+    pub fn remove_unmapped(&self, id: &BlobId) -> Option<RemovedBlob> {
+        let mut index = self.lock_index();
+        let body = Arc::clone(&index.get(id)?.body);
+        let is_unused = index.is_unreferenced(&body) && !body.is_mapped();
+        if is_unused { self.remove_locked(&mut index, id) } else { None }
+    }
+
     /// All blobs, in the order of their ids.
     pub fn list(&self) -> Vec<BlobInfo> {
         let all: Vec<_> = self.lock_index().blobs().map(describe).collect();

@@ -87,7 +87,9 @@ impl ServerHandle {
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let convert = |link, event| match event {
-                Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
+                Event::Up { version, out, .. } => {
+                    LinkEvent::WorkerUp { link, node: node.to_owned(), version, out }
+                }
                 Event::Received(message) => LinkEvent::Worker { link, message },
                 Event::Down(_) => LinkEvent::Down { link },
             };

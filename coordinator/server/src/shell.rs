@@ -92,7 +92,7 @@ pub(crate) enum LinkEvent {
     /// A client has sent a message.
     Client { link: LinkId, message: FromClient },
     /// A worker has connected.
-    WorkerUp { link: LinkId, node: String, out: mpsc::UnboundedSender<ToWorker> },
+    WorkerUp { link: LinkId, node: String, version: u16, out: mpsc::UnboundedSender<ToWorker> },
     /// A worker has sent a message.
     Worker { link: LinkId, message: FromWorker },
     /// A link is gone.

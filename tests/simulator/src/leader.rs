@@ -489,6 +489,7 @@ fn fill(replica: &Replica, order: &mut Order) -> Result<(), Violation> {
         | Order::Release { .. }
         | Order::NotReady { .. }
         | Order::Spread { .. }
+        | Order::Discard { .. }
         | Order::Fetched { .. } => {}
     }
     Ok(())

@@ -129,3 +129,27 @@ pub(crate) fn tasks_can_read_an_array_after_the_program_drops_its_handles() {
         });
     }
 }
+
+fn make_array(seed: u64) -> Shared<[u64]> {
+    allhands::put(&numbers(seed)).unwrap()
+}
+
+fn first_half(array: Shared<[u64]>) -> Shared<[u64]> {
+    array.slice(0..WORDS / 2)
+}
+
+/// The store has room for all of these values, so none is evicted.
+pub(crate) fn values_of_a_pipeline_are_deleted_unless_a_handle_on_them_was_returned() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "2"]);
+    let cluster = connect(&dev);
+    let make = |seed| cluster.submit(delayed(make_array)(seed)).unwrap();
+
+    let half = cluster.submit(delayed(first_half)(&make(0))).unwrap();
+    for seed in 1..10 {
+        let total = cluster.submit(delayed(sum)(&make(seed))).unwrap();
+        assert_eq!(total.result().unwrap(), sum_of(&numbers(seed)));
+    }
+
+    eventually("only the returned array is left", || (holders(&dev).len() == 1).then_some(()));
+    assert_eq!(sum_of(&half.result().unwrap()), sum_of(&numbers(0)[..WORDS / 2]));
+}

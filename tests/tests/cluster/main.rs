@@ -344,6 +344,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         loss::task_survives_any_number_of_drains,
         loss::killed_program_with_executions_frees_its_slots,
         lifetimes::argument_arrays_are_freed_when_their_calls_end,
+        lifetimes::values_of_a_pipeline_are_deleted_unless_a_handle_on_them_was_returned,
         lifetimes::array_for_a_pending_call_survives_its_creator_and_leader,
         lifetimes::tasks_can_read_an_array_after_the_program_drops_its_handles,
         graphs::graph_survives_leader_changes,

@@ -152,7 +152,7 @@ impl Agent {
                 }
             }
             // The shell handles blobs.
-            Order::Keep { .. } | Order::Release { .. } => {}
+            Order::Keep { .. } | Order::Release { .. } | Order::Discard { .. } => {}
         }
     }
 

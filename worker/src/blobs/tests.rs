@@ -93,3 +93,28 @@ fn user_file_requested_by_its_hash_is_mapped_without_a_copy() {
     assert_eq!((lent.start, lent.client_file), (0, Some(file.file_ref())));
     assert_eq!(&*lent.file.map().unwrap(), b"abcdef");
 }
+
+#[tokio::test]
+async fn discarded_blob_stays_while_it_is_held_or_mapped() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), ClusterId([7; 16]), 1 << 30).unwrap();
+    let blobs = Blobs::with_store(LazyStore::Open(store.clone()), None);
+    let held = store.put_bytes(b"abcdef").unwrap();
+    let id = held.id();
+    let survives = || {
+        blobs.discard(&id);
+        store.has_complete(&id)
+    };
+    assert!(survives());
+
+    // A map outlives its descriptor, as it does in a child that a task has forked.
+    let map = blobs.lend(Content::Blob { id, bytes: 6 }, 0..6).unwrap().file.map().unwrap();
+    drop(held);
+    assert!(survives());
+
+    // A child that another test is just starting may have a copy of the descriptor for a moment.
+    drop(map);
+    while survives() {
+        tokio::task::yield_now().await;
+    }
+}

@@ -1,9 +1,14 @@
 //! An executor's cache of mappings for later tasks. Eviction is LRU. The cache is emptied when the
 //! worker needs the space.
+//!
+//! A worker deletes no blob that is mapped. Most values of a pipeline are read once, and should go
+//! right after that. So a blob is cached only when it is borrowed for the second time.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, LazyLock};
 use std::thread;
 
+use allhands_common::blob::Content;
 use allhands_os::sync::Mutex;
 use rustix::process::{Resource, getrlimit};
 
@@ -21,9 +26,31 @@ const CACHED_BYTES_MAX: u64 = 8 << 30;
 
 static CACHED_MAPPINGS: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
 
+/// The blobs that were last borrowed for the first time, the oldest first.
+static BORROWED_ONCE: Mutex<VecDeque<Content>> = Mutex::new(VecDeque::new());
+
+/// Caches a mapping that was just borrowed, if later tasks are likely to need it.
+pub fn note_borrowed(mapping: &Arc<Mapping>) {
+    let content = mapping.content();
+    let mut earlier = BORROWED_ONCE.lock();
+    if mapping.is_in_place() || earlier.contains(&content) {
+        drop(earlier);
+        return insert(mapping);
+    }
+
+    if earlier.len() >= *MAPS_MAX {
+        earlier.pop_front();
+    }
+    earlier.push_back(content);
+}
+
 /// Caches `mapping`, and evicts others if necessary.
 pub fn insert(mapping: &Arc<Mapping>) {
     let mut cached = CACHED_MAPPINGS.lock();
+    if cached.iter().any(|other| Arc::ptr_eq(other, mapping)) {
+        return;
+    }
+
     // A mapping of a deleted file keeps its disk space in use. Checking for that takes a system
     // call, so only large mappings are checked.
     let is_stale = |cached: &mut Arc<Mapping>| {

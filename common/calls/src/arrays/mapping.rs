@@ -3,7 +3,7 @@
 //!
 //! The registry holds every live mapping of this process: in a program, the arrays that it has
 //! stored or opened, and in an executor, the arrays that earlier tasks have mapped. If an array is
-//! missing there, an executor asks its worker for the open file, and caches the new mapping for
+//! missing there, an executor asks its worker for the open file, and may cache the new mapping for
 //! later tasks.
 
 use std::cell::RefCell;
@@ -25,7 +25,7 @@ use allhands_common::wire::client::KeepRequest;
 use allhands_portable::sync::{Mutex, MutexGuard};
 use allhands_variables::ALLHANDS_CLUSTER;
 
-use super::loan::{Loan, keep_for_later_tasks};
+use super::loan::{Loan, keep_mapped, note_borrowed};
 use super::transport::{BlobOfferGuard, BlobPinner, RemoteBlob};
 use super::{handles, task};
 use crate::context;
@@ -43,6 +43,8 @@ pub struct Mapping {
     origin: Origin,
     /// Whether a task of this process has stored the array with the worker.
     is_stored_by_local_task: AtomicBool,
+    /// Whether the result of a task has had a handle on the array.
+    was_returned: AtomicBool,
     /// Replicas on workers, requested with `replicate`.
     replication: Mutex<Option<ReplicationGuard>>,
     /// For a user's file that is used in place: its blob id and size, once the file has been
@@ -165,6 +167,7 @@ impl Mapping {
             map,
             origin,
             is_stored_by_local_task,
+            was_returned: AtomicBool::new(false),
             replication,
             hashed_content,
             last_used,
@@ -302,6 +305,18 @@ impl Mapping {
     /// Whether a task of this process has stored the array with the worker.
     pub fn is_stored_by_local_task(&self) -> bool {
         self.is_stored_by_local_task.load(Ordering::Relaxed)
+    }
+
+    /// Notes that a task's result has a handle on the array.
+    ///
+    /// The worker holds a new array for its task. It holds any other only once it has read the
+    /// outcome, so until then the map must keep it from being deleted.
+    pub fn note_returned(self: &Arc<Self>) {
+        let was_returned = self.was_returned.swap(true, Ordering::Relaxed);
+        let is_new = self.is_stored_by_local_task() && !was_returned;
+        if !is_new && matches!(self.origin, Origin::Lent(_)) {
+            keep_mapped(self);
+        }
     }
 
     /// The array's blob id, if it is known without hashing.
@@ -500,7 +515,7 @@ pub fn map_blob(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
 
 fn borrow_and_cache(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
     let mapping = borrow_uncached(content, range)?;
-    keep_for_later_tasks(&mapping);
+    note_borrowed(&mapping);
     Ok(mapping)
 }
 

@@ -11,6 +11,7 @@
 
 mod call_claims;
 pub(super) mod claims;
+mod discards;
 mod invariants;
 mod job_claims;
 mod locations;
@@ -109,6 +110,7 @@ pub(super) struct Blobs {
     /// The sessions whose programs can take over the blobs of draining workers.
     adopting_sessions: SortedSet<SessionId>,
     rescues: Rescues,
+    discards: discards::Discards,
 }
 
 /// The blobs that one client can send to workers.
@@ -313,6 +315,7 @@ impl Blobs {
     /// Forgets which blobs a session offers and wants, because the session has ended or will
     /// announce them again.
     pub(super) fn remove_session(&mut self, session: SessionId) {
+        self.discards.forget_session(session);
         self.adopting_sessions.remove(&session);
         self.forget_session_wants(session);
         let Some(offers) = self.offers.remove(&session) else { return };

@@ -130,7 +130,9 @@ impl Dispatcher {
             // Values, and how lost ones are computed again.
             Effect::ResidentValueAdded(resident) => self.values.add(&resident),
             Effect::ValueRemoved { task, place } => {
+                let sole_holder = self.values.sole_holder(task, place);
                 self.values.on_value_removed(&mut self.workers, state, task, place);
+                self.blob_handler().discard_removed_value(state, task, sole_holder);
             }
             Effect::LineageChanged { task } => self.on_lineage_changed(state, task),
             Effect::RerunOpened { task } => self.on_rerun_opened(now, state, task),

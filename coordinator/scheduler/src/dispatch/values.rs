@@ -110,6 +110,12 @@ impl LargeValues {
         }
     }
 
+    /// The worker that has made the blobs of a value, if no task elsewhere has got them.
+    pub(super) fn sole_holder(&self, task: TaskId, place: ValueLocation) -> Option<WorkerId> {
+        let ValueLocation::Blobs(worker) = place else { return None };
+        (!self.fetched_by.contains_key(&task)).then_some(worker)
+    }
+
     /// The workers that have the large value of `task`, or soon will.
     pub(super) fn holders(
         &self,

@@ -3,6 +3,7 @@
 use allhands_common::chain::chain;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
+use allhands_common::frame::DISCARD_VERSION;
 use allhands_common::hex;
 use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::ENTRY_BYTES_MAX;
@@ -125,6 +126,10 @@ impl Shell {
 
     fn send_orders(&mut self, worker: WorkerId, number: u64, mut orders: Vec<Order>) {
         let Some(term) = self.term() else { return };
+
+        if self.links.worker_link(worker).is_some_and(|link| link.version < DISCARD_VERSION) {
+            orders.retain(|order| !matches!(order, Order::Discard { .. }));
+        }
 
         for order in &mut orders {
             self.attach_segment_bytes(order);
@@ -341,6 +346,7 @@ impl Shell {
             | Order::Release { .. }
             | Order::NotReady { .. }
             | Order::Spread { .. }
+            | Order::Discard { .. }
             | Order::Fetched { .. } => {}
         }
     }

@@ -26,7 +26,9 @@ impl Shell {
             LinkEvent::ClientUp { link, owner, scope, out } => {
                 self.on_client_up(link, owner, scope, out);
             }
-            LinkEvent::WorkerUp { link, node, out } => self.on_worker_up(link, node, out),
+            LinkEvent::WorkerUp { link, node, version, out } => {
+                self.on_worker_up(link, node, version, out)
+            }
             LinkEvent::Client { link, message } => self.handle_client_message(link, message),
             LinkEvent::Worker { link, message } => self.handle_worker_message(link, message),
             LinkEvent::Down { link } => self.on_link_down(link),
@@ -72,7 +74,13 @@ impl Shell {
         self.links.clients.insert(id, client);
     }
 
-    fn on_worker_up(&mut self, id: LinkId, node_name: String, outgoing: UnboundedSender<ToWorker>) {
+    fn on_worker_up(
+        &mut self,
+        id: LinkId,
+        node_name: String,
+        version: u16,
+        outgoing: UnboundedSender<ToWorker>,
+    ) {
         // The worker may know only this coordinator, and must be able to find the leader.
         self.announce_leader(|term, leader| {
             _ = outgoing.send(ToWorker::Leader { term, leader });
@@ -83,6 +91,7 @@ impl Shell {
 
         let worker = ConnectedWorker {
             node_name,
+            version,
             outgoing,
             address: None,
             partial_inventory: Vec::new(),

@@ -41,6 +41,8 @@ pub(crate) struct ConnectedClient {
 pub(crate) struct ConnectedWorker {
     /// The name in the worker's certificate.
     pub(crate) node_name: String,
+    /// The newest protocol that both ends speak.
+    pub(crate) version: u16,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) outgoing: UnboundedSender<ToWorker>,
     /// The name and addresses at which other workers can dial this worker, once it has registered

@@ -6,6 +6,7 @@ mod calls;
 mod changed_files;
 mod claims;
 mod damage;
+mod discards;
 mod jobs;
 mod lineage;
 mod lost;

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::blob_socket;
 use allhands_calls::arrays::handles;
+use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::arrays::task;
 use allhands_calls::outputs::doubts::Doubts;
 use allhands_calls::promise::referenced::{self, ReferencedExecution};
@@ -416,7 +417,9 @@ fn write_arrays(
             named.len()
         )));
     }
+
     let mappings = named.iter().map(|named| &named.mapping);
+    mappings.clone().for_each(Mapping::note_returned);
     let contents =
         mappings.map(|mapping| (mapping.content(), mapping.is_stored_by_local_task())).collect();
     write_result_refs(identity, contents, array_refs).map_err(|error| bad(error.to_string()))?;

@@ -12,7 +12,9 @@ use crate::arrays::mapping::Mapping;
 use crate::platform::{Blob, FileRange, InPlaceError, Map};
 
 /// A later task finds a blob as quickly without a cache.
-pub(crate) const fn keep_for_later_tasks(_: &Arc<Mapping>) {}
+pub(crate) const fn note_borrowed(_: &Arc<Mapping>) {}
+
+pub(crate) const fn keep_mapped(_: &Arc<Mapping>) {}
 
 /// A blob that a task has found by its id.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 
 use crate::arrays::blob_socket::{self, LentRange};
-pub(crate) use crate::arrays::cache::insert as keep_for_later_tasks;
+pub(crate) use crate::arrays::cache::{insert as keep_mapped, note_borrowed};
 use crate::platform::{FileInPlace, FileRange, InPlaceError, Map};
 
 /// An open file that the worker has passed to this executor.

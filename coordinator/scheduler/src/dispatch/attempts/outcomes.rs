@@ -141,6 +141,7 @@ impl AttemptHandler<'_> {
         let segment = &outcomes.segment;
         let first_task = TaskId { batch: origin.batch, index: range.start };
         self.records.note_outcomes(batch, first_task, segment);
+        self.blobs.note_values(self.state, batch, first_task, segment);
 
         let mut failed = 0;
         let mut rounds = 0;

@@ -242,6 +242,7 @@ impl Dispatcher {
             }
             FromClient::Release { blobs } => {
                 self.blob_handler().release_session_claims(session, &blobs);
+                self.blob_handler().discard_released(session, &blobs);
             }
             FromClient::Persist { job, blobs } => {
                 out.push(Action::Propose(Command::Persist { session, job, blobs }));

@@ -93,7 +93,10 @@ impl Workers {
             let is_deferrable = |order: &Order| {
                 matches!(
                     order,
-                    Order::Committed { .. } | Order::Forget { .. } | Order::Fetched { .. }
+                    Order::Committed { .. }
+                        | Order::Forget { .. }
+                        | Order::Fetched { .. }
+                        | Order::Discard { .. }
                 )
             };
             let may_wait = !worker.unsent_orders.is_empty()

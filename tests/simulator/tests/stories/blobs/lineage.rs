@@ -60,7 +60,7 @@ fn produce_in(leader: &mut Leader, actions: &[Action], id: BlobId, run_us: u64) 
 }
 
 /// A cluster whose first task has left [`BLOB`] on worker 1.
-fn with_value(policy: Policy) -> Leader {
+pub(super) fn with_value(policy: Policy) -> Leader {
     let mut leader = cluster();
     let actions = leader.keep(0, 1, true, &[], policy);
     produce(&mut leader, &actions, BLOB);
