@@ -422,9 +422,10 @@ class Caller:
         key: str = "",
         job: _native.Detached | None = None,
     ) -> "SubmittedCall":
-        submit = functools.partial(self._submit, function, call, awaited, key, job)
+        execution = self._submit(function, call, awaited, key, job)
         is_independent = job is None and not awaited and not call.executions()
-        return SubmittedCall(submit(), submit if self.is_idempotent and is_independent else None)
+        may_resubmit = self.is_idempotent and is_independent
+        return SubmittedCall(execution, (self, function, call, key) if may_resubmit else None)
 
     def _submit(
         self,
@@ -499,15 +500,19 @@ class Outcome:
 class SubmittedCall:
     """A submitted call.
 
-    `resubmit`: submits it again, if the cluster has cancelled it because the program was
+    `origin`: what submits it again, if the cluster has cancelled it because the program was
     disconnected for too long.
     """
 
+    __slots__ = "_origin", "execution"
+
     def __init__(
-        self, execution: _native.Execution, resubmit: Callable[[], _native.Execution] | None = None
+        self,
+        execution: _native.Execution,
+        origin: tuple[Caller, _native.Function, PackedCall, str] | None = None,
     ) -> None:
         self.execution = execution
-        self._resubmit = resubmit
+        self._origin = origin
 
     def wait(
         self, timeout: float | None = None, return_on_resubmit: bool = False
@@ -517,9 +522,10 @@ class SubmittedCall:
                 try:
                     return self._read_outcome(timeout)
                 except LeaseExpiredError:
-                    if self._resubmit is None:
+                    if self._origin is None:
                         raise
-                    self.execution = self._resubmit()
+                    caller, function, call, key = self._origin
+                    self.execution = caller._submit(function, call, (), key, None)
                     if return_on_resubmit:
                         return None
         except ClusterError as error:

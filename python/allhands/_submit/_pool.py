@@ -16,7 +16,7 @@ import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
-from concurrent.futures._base import FINISHED, RUNNING
+from concurrent.futures._base import FINISHED, PENDING, RUNNING
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import AbstractContextManager
 from typing import Any
@@ -33,6 +33,7 @@ from allhands._submit._calls import (
     SubmittedCall,
     native_function,
 )
+from allhands._submit._condition import LazyCondition
 from allhands._submit._executor_map import ExecutorMap
 from allhands._submit._unread import Unread
 from allhands._submit._window import STORED_WEIGHT_DIVISOR, Window
@@ -89,8 +90,13 @@ class Future(futures.Future[Any]):
     _unread: Unread | None = None
 
     def __init__(self, pool: "FuturePool", number: int, name: str) -> None:
-        super().__init__()
+        # These are the fields of the base class, whose `__init__` would make a whole condition.
+        self._condition = LazyCondition()  # type: ignore[assignment]
+        self._state = PENDING
+        self._result = self._exception = None
         self._waiters = _Waiters()
+        self._done_callbacks: list[Callable[[Any], object]] = []
+
         self._pool = pool
         self._number = number
         self._name = name
@@ -226,7 +232,7 @@ class FuturePool:
             future = Future(self, next(self._numbers), name)
             future._work = work
             if done is not None:
-                future._done_callbacks.append(done)  # type: ignore[attr-defined]
+                future._done_callbacks.append(done)
             self._unfinished += 1
             if is_sent:
                 # Nobody else has this future yet, so it needs no lock.

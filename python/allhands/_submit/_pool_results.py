@@ -14,6 +14,7 @@ from typing import Any, Generic, Self, TypeAlias, TypeVar
 from allhands import _native
 from allhands._errors import RemoteTraceback, TaskCancelledError
 from allhands._serialize._pickling import is_result_pickling_error
+from allhands._submit._condition import LazyCondition
 from allhands._submit._pool import Future
 from allhands._submit._unread import Unread
 
@@ -56,13 +57,14 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[T]):  # type: ignore
     ) -> None:
         self._is_terminated = is_terminated
         self._callbacks = callback, error_callback
-        self._ready = threading.Event()
+        self._is_ready = False
+        self._changed = LazyCondition()
         self._value: Any = None
         self._error: BaseException | None = None
         self._unread = Unread()
 
     def ready(self) -> bool:
-        return self._ready.is_set()
+        return self._is_ready
 
     def successful(self) -> bool:
         if not self.ready():
@@ -71,12 +73,13 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[T]):  # type: ignore
 
     def wait(self, timeout: float | None = None) -> None:
         _native.end_burst()
-        if not self._ready.is_set():
-            self._ready.wait(timeout)
+        with self._changed:
+            if not self._is_ready:
+                self._changed.wait(timeout)
 
     def get(self, timeout: float | None = None) -> T:
         self.wait(timeout)
-        if not self._ready.is_set():
+        if not self._is_ready:
             raise multiprocessing.TimeoutError
         if self._error is not None:
             self._unread.mark_read()
@@ -103,7 +106,10 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[T]):  # type: ignore
         except BaseException:
             # The pool's thread must go on, or other results would never arrive.
             logging.getLogger("allhands").exception("exception in a callback of a Pool")
-        self._ready.set()
+
+        with self._changed:
+            self._is_ready = True
+            self._changed.notify_all()
 
 
 class MapResult(AsyncResult[list[T]]):
