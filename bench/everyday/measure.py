@@ -84,9 +84,8 @@ def compare(
     folder.mkdir()
     program.prepare(folder, size)
 
-    # The first round sends the environment, and warms the disk.
     times = defaultdict(list)
-    for _ in range(1 + rounds):
+    for _ in range(rounds):
         outputs = []
         for name, way in ways.items():
             seconds, output = run(way, folder, size)
@@ -96,7 +95,7 @@ def compare(
             sys.exit(f"{program.name} prints different results")
 
     shutil.rmtree(folder)
-    return {name: statistics.median(seconds[1:]) for name, seconds in times.items()}
+    return {name: statistics.median(seconds) for name, seconds in times.items()}
 
 
 def main() -> None:
@@ -128,6 +127,9 @@ def main() -> None:
             }
             if program.needs_cluster:
                 del ways["no cluster"]
+
+            # This round sends the environment, and warms the disk.
+            compare(program, 1, ways, 1, user)
 
             for size in options.size or (1, 10):
                 seconds = compare(program, size, ways, options.rounds, user)

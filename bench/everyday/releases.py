@@ -24,6 +24,7 @@ SECOND_ROUNDS = 11
 
 
 def ratio(program: Program, ways: dict[str, Way], parent: Path) -> float:
+    # The median leaves out the first round, which sends the environment.
     seconds = compare(program, 1, ways, FIRST_ROUNDS, parent)
     if seconds["new"] > RATIO_MAX * seconds["old"]:
         seconds = compare(program, 1, ways, SECOND_ROUNDS, parent)

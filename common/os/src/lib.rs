@@ -53,6 +53,7 @@ pub mod journal;
 pub mod loaded;
 pub mod lock;
 pub mod machine;
+mod maps;
 pub mod observe;
 pub mod open_files;
 pub mod own_threads;

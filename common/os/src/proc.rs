@@ -217,7 +217,8 @@ pub(crate) fn paths_open_for_writing(process: &str) -> Vec<PathBuf> {
 
 /// The files that this process can change through a memory map.
 pub fn files_mapped_for_writing() -> Vec<PathBuf> {
-    writable_maps("self")
+    // A program asks before each call, and printing its maps takes up to a millisecond.
+    crate::maps::query_writable().unwrap_or_else(|_| writable_maps("self"))
 }
 
 fn writable_maps(process: &str) -> Vec<PathBuf> {
