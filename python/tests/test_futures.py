@@ -118,6 +118,21 @@ def test_exiting_program_waits_for_pending_calls_of_an_executor_with_an_initiali
     assert (ended.stdout, ended.stderr) == ("42\n", "")
 
 
+def test_globals_of_an_executors_process_are_finalized_at_its_end(program, monkeypatch):
+    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
+    ended = program("""
+        import allhands, os, tempfile
+        def prepare():
+            global scratch
+            scratch = tempfile.NamedTemporaryFile(dir=".")
+        with allhands.Executor(1, initializer=prepare) as executor:
+            path = executor.submit(lambda: scratch.name).result()
+        allhands.shutdown()
+        print(os.path.exists(path))
+    """)
+    assert (ended.stdout, ended.stderr) == ("False\n", "")
+
+
 def test_failing_initializer_breaks_the_executor():
     with allhands.Executor(None, None, int, ("x",)) as executor:
         assert isinstance(executor.submit(abs, 1).exception(), futures.BrokenExecutor)

@@ -1,6 +1,6 @@
 """Tests of how many calls a pool with a limit sends ahead."""
 
-from allhands._submit._window import AHEAD_MAX, Window
+from allhands._submit._window import LIMITED_AHEAD_MAX, Window
 
 QUICK_SECONDS = 1e-5
 
@@ -14,7 +14,7 @@ def after_quick_calls():
 
 
 def test_quick_calls_are_sent_ahead():
-    assert after_quick_calls().limit == 2 * AHEAD_MAX
+    assert after_quick_calls().limit == 2 * LIMITED_AHEAD_MAX
 
 
 def test_another_function_gains_nothing_from_them():

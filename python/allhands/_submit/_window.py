@@ -17,6 +17,8 @@ AHEAD_MAX = 128
 
 #: If a pool limits its calls, this many quick ones let each of its slots have another sent ahead.
 PROOF_CALLS = 4
+#: This many hide a round trip to a near cluster. If they turn out slow, a shutdown waits for them.
+LIMITED_AHEAD_MAX = 16
 
 #: Above this round-trip time, extra calls are kept in flight to hide the latency.
 HIGH_LATENCY_SECONDS = 0.005
@@ -56,7 +58,7 @@ class Window:
 
         # A call that is sent cannot be cancelled, so calls like it must have proved quick just now.
         if self.is_cancellable:
-            waiting = min(waiting, self._quick_calls // PROOF_CALLS)
+            waiting = min(waiting, self._quick_calls // PROOF_CALLS, LIMITED_AHEAD_MAX)
         self.limit = min(useful, int((self.running_max or useful) * max(self._in_flight, waiting)))
 
     def expect(self, function: str) -> None:

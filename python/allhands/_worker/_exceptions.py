@@ -6,6 +6,7 @@ parameters. So this module skips `__init__`, unless the class defines its own pi
 
 import functools
 import pickle
+import sys
 import traceback
 from collections.abc import Iterator
 from concurrent.futures.process import BrokenProcessPool
@@ -19,11 +20,12 @@ from allhands._serialize import _installer, _script
 from allhands._serialize._pickling import Reduced, dumps
 from allhands._shipping._sources import withheld
 
-#: Where a frame was. Code objects of different files may be equal.
-_Place: TypeAlias = tuple[str, CodeType, int, int]
+#: Where a frame was: the id of its code, its instruction and its line.
+_Place: TypeAlias = tuple[int, int, int]
 
-#: The text of the tracebacks that this process has formatted, without their exceptions.
-_formatted_frames: dict[tuple[_Place, ...], str] = {}
+#: The text of the tracebacks that this process has formatted, without their exceptions. Each keeps
+#: its code objects, so that their ids stay valid.
+_formatted_frames: dict[tuple[_Place, ...], tuple[str, list[CodeType]]] = {}
 TRACEBACKS_MAX = 256
 
 _TITLE = "Traceback (most recent call last):\n"
@@ -53,22 +55,24 @@ def _trace(error: BaseException) -> str:
     """Format as Python does. That parses the source of each frame, so those are remembered."""
     # A chain has several tracebacks, and the advice for a wrong name depends on the frame's names.
     is_chain = error.__cause__ is not None or error.__context__ is not None
-    if is_chain or isinstance(error, BaseExceptionGroup | NameError):
+    is_special = isinstance(error, AttributeError | BaseExceptionGroup | NameError)
+    if is_chain or is_special or hasattr(sys, "tracebacklimit"):
         return "".join(traceback.format_exception(error))
 
-    places = tuple(_places(error.__traceback__))
-    if (frames := _formatted_frames.get(places)) is None:
+    entries = list(_entries(error.__traceback__))
+    places = tuple((id(one.tb_frame.f_code), one.tb_lasti, one.tb_lineno) for one in entries)
+    if (known := _formatted_frames.get(places)) is None:
         if len(_formatted_frames) >= TRACEBACKS_MAX:
             _formatted_frames.clear()
         lines = "".join(traceback.format_tb(error.__traceback__))
-        frames = _formatted_frames[places] = lines and _TITLE + lines
-    return frames + "".join(traceback.format_exception_only(error))
+        codes = [one.tb_frame.f_code for one in entries]
+        known = _formatted_frames[places] = lines and _TITLE + lines, codes
+    return known[0] + "".join(traceback.format_exception_only(error))
 
 
-def _places(entry: TracebackType | None) -> Iterator[_Place]:
+def _entries(entry: TracebackType | None) -> Iterator[TracebackType]:
     while entry is not None:
-        code = entry.tb_frame.f_code
-        yield code.co_filename, code, entry.tb_lasti, entry.tb_lineno
+        yield entry
         entry = entry.tb_next
 
 

@@ -16,6 +16,7 @@ import time
 import warnings
 import weakref
 from contextlib import suppress
+from typing import Any
 
 from allhands import _native
 from allhands._native import STARTUP
@@ -55,7 +56,7 @@ class ShutdownPipes:
 
 def flush_at_exit() -> None:
     """Call this before any package is imported, so that it follows their `atexit` functions."""
-    atexit.register(_flush_files)
+    atexit.register(_finish_objects)
 
 
 def prepare() -> None:
@@ -100,13 +101,21 @@ def _stop_when_signalled(watched: int, main: int) -> None:
         time.sleep(0.01)
 
 
-def _flush_files() -> None:
+def _finish_objects() -> None:
+    objects = gc.get_objects()
+    kinds = set(map(type, objects))
+    _flush_files(objects, kinds)
+
+    # The imports are frozen, and keep the tasks' globals alive. Collecting them takes long, so that
+    # is done only for an object that has something to clean up, such as a temporary file.
+    if any("__del__" in vars(base) for kind in kinds for base in kind.__mro__):
+        gc.unfreeze()
+
+
+def _flush_files(objects: list[Any], all_kinds: set[type]) -> None:
     """Flush open files: the garbage collector may close one before its buffer is written."""
     warnings.simplefilter("ignore", ResourceWarning)
-    objects = gc.get_objects()
-    kinds = {
-        kind for kind in set(map(type, objects)) if kind in _FILE_TYPES or io.IOBase in kind.__mro__
-    }
+    kinds = {kind for kind in all_kinds if kind in _FILE_TYPES or io.IOBase in kind.__mro__}
     files = [one for one in objects if type(one) in kinds]
     compressed = [one for one in files if type(one).__module__ in ("gzip", "bz2", "lzma")]
     for finish in [

@@ -134,8 +134,14 @@ fn make_array(seed: u64) -> Shared<[u64]> {
     allhands::put(&numbers(seed)).unwrap()
 }
 
+#[allhands::task]
 fn first_half(array: Shared<[u64]>) -> Shared<[u64]> {
     array.slice(0..WORDS / 2)
+}
+
+#[allhands::task]
+fn total(array: Shared<[u64]>) -> u64 {
+    sum_of(&array)
 }
 
 /// The store has room for all of these values, so none is evicted.
@@ -144,10 +150,10 @@ pub(crate) fn values_of_a_pipeline_are_deleted_unless_a_handle_on_them_was_retur
     let cluster = connect(&dev);
     let make = |seed| cluster.submit(delayed(make_array)(seed)).unwrap();
 
-    let half = cluster.submit(delayed(first_half)(&make(0))).unwrap();
+    let half = cluster.submit(first_half::delayed(&make(0))).unwrap();
     for seed in 1..10 {
-        let total = cluster.submit(delayed(sum)(&make(seed))).unwrap();
-        assert_eq!(total.result().unwrap(), sum_of(&numbers(seed)));
+        let summed = cluster.submit(total::delayed(&make(seed))).unwrap();
+        assert_eq!(summed.result().unwrap(), sum_of(&numbers(seed)));
     }
 
     eventually("only the returned array is left", || (holders(&dev).len() == 1).then_some(()));

@@ -22,6 +22,10 @@ use crate::State;
 use crate::dispatch::handlers::BlobHandler;
 use crate::state::Batch;
 
+/// Some entries never end: those of outcomes that the log has refused, and of arrays that a program
+/// does not pin, such as its own. At this many values, or blobs of one session, all are forgotten.
+const ENTRIES_MAX: usize = 1 << 14;
+
 #[derive(Debug, Default)]
 pub(super) struct Discards {
     /// The session and the blobs of each value that the log has not removed yet.
@@ -40,6 +44,11 @@ struct Candidate {
 }
 
 impl Discards {
+    fn is_full(&self, session: SessionId) -> bool {
+        let blobs = self.candidates.get(&session).map_or(0, SortedMap::len);
+        self.values.len().max(blobs) >= ENTRIES_MAX
+    }
+
     pub(super) fn forget_session(&mut self, session: SessionId) {
         if self.candidates.remove(&session).is_some() {
             self.values.retain(|_, (owner, _)| *owner != session);
@@ -62,6 +71,10 @@ impl Blobs {
             return;
         }
         let Some(job) = state.job_of(batch).filter(|job| job.detached.is_none()) else { return };
+
+        if self.discards.is_full(job.session) {
+            self.discards = Discards::default();
+        }
 
         let Discards { values, candidates } = &mut self.discards;
         for row in outcomes.ranges_with_result_refs().flat_map(|rows| rows.start..rows.end) {
