@@ -127,6 +127,7 @@ fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let pending_registration = None;
     let registered_term = None;
     let link = ConnectedWorker {
+        version: allhands_common::frame::PROTOCOL_VERSION,
         node_name,
         outgoing,
         address,
