@@ -88,6 +88,9 @@ impl Supervisor {
             // What running tasks ask for.
             FromExecutor::Submit(submitted) => {
                 let call = self.check_submission(*submitted)?;
+
+                // The call may run in another process, whose lines must not overtake these.
+                self.flush_output().await;
                 self.emit(ExecutorEvent::Called(call)).await;
             }
             FromExecutor::Watch { task, awaited } => self.receive_watch(task, awaited).await?,
