@@ -150,9 +150,9 @@ pub(crate) fn values_of_a_pipeline_are_deleted_unless_a_handle_on_them_was_retur
     let cluster = connect(&dev);
     let make = |seed| cluster.submit(delayed(make_array)(seed)).unwrap();
 
-    let half = cluster.submit(first_half::delayed(&make(0))).unwrap();
+    let half = cluster.submit(first_half::delayed(make(0))).unwrap();
     for seed in 1..10 {
-        let summed = cluster.submit(total::delayed(&make(seed))).unwrap();
+        let summed = cluster.submit(total::delayed(make(seed))).unwrap();
         assert_eq!(summed.result().unwrap(), sum_of(&numbers(seed)));
     }
 

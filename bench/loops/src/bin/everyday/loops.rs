@@ -27,6 +27,7 @@ pub(crate) fn collatz(size: u64, tool: Tool) -> Result<u64> {
 pub(crate) fn words(size: u64, tool: Tool) -> Result<u64> {
     type Counts = HashMap<String, u64>;
 
+    #[expect(clippy::ptr_arg, reason = "both loops lend their items as they are")]
     fn count(mut counts: Counts, document: &String) -> Counts {
         for word in document.split_whitespace() {
             *counts.entry(word.to_lowercase()).or_default() += 1;
@@ -108,7 +109,7 @@ pub(crate) fn clusters(size: u64, tool: Tool) -> Result<u64> {
             None => points.par_chunks(10_000).map(|part| assign(&centres, part)).reduce_with(add),
             Some(shared) => shared
                 .dist_chunks(10_000)
-                .map(capture!([centres] | part | assign(centres, &part)))
+                .map(capture!([centres] | part | assign(centres, part)))
                 .reduce_with(add)?,
         };
         let sums = sums.context("there are no points")?;
