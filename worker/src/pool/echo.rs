@@ -150,6 +150,7 @@ impl Echo {
     }
 
     async fn wait_for_output(&self, should_gather: bool) {
+        // The pause only saves wake-ups. No order depends on it, and a flush cuts it short.
         if should_gather {
             sleep(GATHER_TIME).await;
         }

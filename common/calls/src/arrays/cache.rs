@@ -29,7 +29,7 @@ static CACHED_MAPPINGS: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
 /// The blobs that were last borrowed for the first time, the oldest first.
 static BORROWED_ONCE: Mutex<VecDeque<Content>> = Mutex::new(VecDeque::new());
 
-/// Caches a mapping that was just borrowed, if later tasks are likely to need it.
+/// Caches a mapping that was just borrowed, if it is of a user's file or was borrowed before.
 pub fn note_borrowed(mapping: &Arc<Mapping>) {
     let content = mapping.content();
     let mut earlier = BORROWED_ONCE.lock();

@@ -115,7 +115,7 @@ impl BlobHandler<'_> {
             return;
         }
 
-        // If the whole batch goes, the worker would get that order only after the next ones.
+        // The worker holds the result until it forgets the batch, which is ordered only later.
         if let Some(worker) = sole_holder.filter(|_| !state.batches.contains_key(&task.batch)) {
             let tasks = vec![TaskRange::new(task.index, task.index + 1)];
             self.workers.queue_order(worker, Order::Fetched { batch: task.batch, tasks });
