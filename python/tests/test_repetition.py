@@ -144,7 +144,7 @@ def test_submit_makes_few_python_calls(program, way, calls_max):
 @pytest.mark.gate
 def test_submitted_calls_share_log_entries_and_send_their_function_once(program, tmp_path):
     script = """
-        import allhands, os
+        import allhands, os, signal
 
         SALT = os.urandom(20_000)
 
@@ -153,13 +153,21 @@ def test_submitted_calls_share_log_entries_and_send_their_function_once(program,
             return n + len(SALT)
 
         salted(0)
-        calls = [salted.submit(n) for n in range(3000)]
+
+        # A cluster that keeps up with a slow program gets its calls one by one.
+        coordinator = int(os.environ["COORDINATOR"])
+        os.kill(coordinator, signal.SIGSTOP)
+        try:
+            calls = [salted.submit(n) for n in range(3000)]
+        finally:
+            os.kill(coordinator, signal.SIGCONT)
         assert calls[-1].result() == 22_999
     """
     with DevCluster(tmp_path, 1, "--http") as cluster:
-        program(script, ALLHANDS_CLUSTER=str(cluster.directory))
+        coordinator = str(cluster.pid("coordinator.1"))
+        program(script, ALLHANDS_CLUSTER=str(cluster.directory), COORDINATOR=coordinator)
         entries = cluster.metric("raft_last_applied_index")
-        io = Path(f"/proc/{cluster.pid('coordinator.1')}/io").read_text()
+        io = Path(f"/proc/{coordinator}/io").read_text()
     # Sent separately, each of the 3000 calls would take two log entries, one for its arguments and
     # one for its outcome. The calls should share entries instead.
     assert entries < 1500
