@@ -418,7 +418,14 @@ impl Session {
 
         let mut table = self.submits.table();
         let hits = table.batches.get_mut(&id).map(|batch| batch.record_cache_hits(range, &segment));
-        drop(table);
+
+        // These calls count as running until their commit, though they keep no slot busy. A program
+        // that asks for one hit after the other would have each call held.
+        match table.holding.on_outcomes() {
+            true => self.notify_loop(table),
+            false => drop(table),
+        }
+
         for (promise, settled) in hits.into_iter().flatten() {
             promise.settle(settled);
         }

@@ -120,6 +120,22 @@ fn calls_that_trickle_in_while_all_slots_are_busy_are_sent_together() {
 }
 
 #[test]
+fn call_after_a_cache_hit_is_not_held_although_earlier_hits_are_uncommitted() {
+    let session = session();
+    for _ in 0..5 {
+        let call = submit(&session, "one", &[]).unwrap();
+        assert!(session.submits.table().is_loop_notified, "the call should wake the loop");
+        seen(&session, 0);
+
+        let TaskId { batch, index } = call.awaited().task;
+        let mut builder = SegmentBuilder::new(1);
+        builder.push(DONE, std::iter::once(&b"7"[..]));
+        session.settle_cache_hits(batch, TaskRange::new(index, index + 1), builder.finish());
+        seen(&session, 0);
+    }
+}
+
+#[test]
 fn calls_of_a_burst_are_held_until_the_program_asks_for_a_result() {
     let session = session();
     session.set_burst(2);
