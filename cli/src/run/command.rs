@@ -21,6 +21,9 @@ use crate::tools::{ALLHANDS, Entry, Tools, register, start_script};
 
 const DESCRIBE: &str = "from allhands._driver import describe; describe()";
 
+/// `describe` prints this line first. Without it, the Python has no allhands.
+const DESCRIBE_BEGINS: &[u8] = b"allhands describes this Python";
+
 /// These run the script that their first argument names, as Python does.
 const INTERPRETERS: [&str; 9] =
     ["Rscript", "bash", "dash", "julia", "node", "perl", "ruby", "sh", "zsh"];
@@ -93,15 +96,20 @@ impl Program {
         if let Some((_, instead)) = BUILDERS.iter().find(|(builder, _)| *builder == name) {
             bail!("cannot run {name} on workers, which lack what it needs. Write `{instead}`");
         }
-        if is_python(&path) && has_allhands(&path) {
-            return Self::python(&path, arguments)?.with(tools);
-        }
-        if let Some((python, options)) = python_of_script(&path)
-            && has_allhands(&python)
+
+        if is_python(&path)
+            && let Some(program) = Self::python(&path, arguments.clone())?
         {
-            let arguments = options.into_iter().chain([path.into()]).chain(arguments);
-            return Self::python(&python, arguments.collect())?.with(tools);
+            return program.with(tools);
         }
+        if let Some((python, mut words)) = python_of_script(&path) {
+            words.push(path.clone().into());
+            words.extend_from_slice(&arguments);
+            if let Some(program) = Self::python(&python, words)? {
+                return program.with(tools);
+            }
+        }
+
         let entry = tools.add_program(typed, &path);
         let (executable, mut program) = match entry
             .with_context(|| format!("cannot send {name}"))?
@@ -131,12 +139,8 @@ impl Program {
     }
 
     fn with_active_python() -> anyhow::Result<Self> {
-        match lookup::find("python3".as_ref()) {
-            Some(python) if has_allhands(&python) => {
-                Self::python(&python, vec!["-c".into(), "".into()])
-            }
-            Some(_) | None => Ok(Self::default()),
-        }
+        let Some(python) = lookup::find("python3".as_ref()) else { return Ok(Self::default()) };
+        Ok(Self::python(&python, vec!["-c".into(), "".into()])?.unwrap_or_default())
     }
 
     fn native(
@@ -159,18 +163,23 @@ impl Program {
         })
     }
 
-    fn python(python: &Path, arguments: Vec<OsString>) -> anyhow::Result<Self> {
+    /// Returns `None` if `python` cannot import allhands.
+    fn python(python: &Path, arguments: Vec<OsString>) -> anyhow::Result<Option<Self>> {
         let mut describe = Command::new(python);
         let described = describe.args(["-P", "-c", DESCRIBE]).args(&arguments).stdin(Stdio::null());
-        let shown = python.display();
-        let described = described.output().with_context(|| format!("cannot start {shown}"))?;
+        let Ok(described) = described.output() else { return Ok(None) };
+
+        // The environment's hooks may have printed before.
+        let mut lines = described.stdout.trim_ascii_end().rsplit(|byte| *byte == b'\n');
+        if !lines.clone().any(|line| line == DESCRIBE_BEGINS) {
+            return Ok(None);
+        }
         let errors = String::from_utf8_lossy(&described.stderr);
         ensure!(described.status.success(), "{}", errors.trim());
 
-        // The environment's hooks may have printed before.
-        let line = described.stdout.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
-        let description: PythonDescription = serde_json::from_slice(line.unwrap_or_default())
-            .with_context(|| {
+        let description: PythonDescription =
+            serde_json::from_slice(lines.next().unwrap_or_default()).with_context(|| {
+                let shown = python.display();
                 format!("cannot read the paths of the environment of {shown}, which must be UTF-8")
             })?;
 
@@ -186,7 +195,7 @@ impl Program {
         }
 
         let executable = Executable::Python { script_argument };
-        Ok(Self { name, executable, arguments, code, start_script, is_portable, options })
+        Ok(Some(Self { name, executable, arguments, code, start_script, is_portable, options }))
     }
 }
 
@@ -204,12 +213,6 @@ fn find_executable(name: &OsStr) -> anyhow::Result<PathBuf> {
         }
         _ => format!("cannot find the command {shown} on PATH"),
     })
-}
-
-fn has_allhands(python: &Path) -> bool {
-    let mut import = Command::new(python);
-    import.args(["-P", "-c", "import allhands._driver"]).stdin(Stdio::null());
-    import.output().is_ok_and(|ended| ended.status.success())
 }
 
 /// The Python that the first line of `script` names, and its options.
