@@ -23,6 +23,12 @@ FIRST_ROUNDS = 3
 SECOND_ROUNDS = 11
 
 
+def way(program: Program, own: dict[str, str]) -> Way:
+    # Release 0.1.5 shares no folder unless it is told to.
+    is_shared = program.has_files and "ALLHANDS_CLUSTER" in own
+    return Way(program.ours, own | ({"ALLHANDS_SHARE": "."} if is_shared else {}))
+
+
 def ratio(program: Program, ways: dict[str, Way], parent: Path) -> float:
     # The median leaves out the first round, which sends the environment.
     seconds = compare(program, 1, ways, FIRST_ROUNDS, parent)
@@ -56,7 +62,7 @@ def main() -> None:
                 continue
             places = {} if program.needs_cluster else {"without a cluster": alone}
             for place, releases in (places | {"on a cluster": on_cluster}).items():
-                ways = {release: Way(program.ours, own) for release, own in releases.items()}
+                ways = {release: way(program, own) for release, own in releases.items()}
                 found = ratio(program, ways, user)
                 line = f"{program.name}, {place}: {found:.2f} times the old release's time"
                 print(line, flush=True)
