@@ -7,7 +7,8 @@
 /// A task costs about a microsecond, so this many pieces cost little, and yet fill a large cluster.
 const PIECES: u64 = 1 << 14;
 
-/// The number of pieces if each makes an accumulator or another state, which may be large.
+/// The number of pieces if each makes an accumulator or another state, which may be large. With
+/// 128, a short fold into maps takes a quarter less time, but no fold could fill a large cluster.
 const PIECES_WITH_STATE: u64 = 1 << 10;
 
 /// A loop that captures large locks has fewer pieces, so that they compare about this much in all.
