@@ -395,7 +395,7 @@ step_recover() {
     for name in "${old[0]}" "${old[2]}"; do on "$name" systemctl stop allhands-coordinator; done
     refused add-early 'does not answer: start a majority' add_coordinators
 
-    on "${old[1]}" "$(grep -B 1 '^runuser.* recover' ../docs/operations/coordinators.md) --without $dropped &&
+    on "${old[1]}" "$(grep -B 1 '^runuser.* recover' ../docs/operations/faults.md) --without $dropped &&
         systemctl start allhands-coordinator" || fail "the manual's recovery commands failed"
     before=$(< "$ALLHANDS_CLUSTER/coordinators")
     play add-check add_coordinators --check || fail "add_coordinators.yml --check failed"

@@ -168,34 +168,30 @@ mod manual {
     struct Readme;
     #[doc = include_str!("../../docs/first-steps/rust.md")]
     struct Tutorial;
-    #[doc = include_str!("../../docs/guides/rust/arrays.md")]
+    #[doc = include_str!("../../docs/guides/arrays.md")]
     struct Arrays;
-    #[doc = include_str!("../../docs/guides/rust/cache.md")]
+    #[doc = include_str!("../../docs/guides/cache.md")]
     struct Cache;
-    #[doc = include_str!("../../docs/guides/rust/detached.md")]
-    struct Detached;
-    #[doc = include_str!("../../docs/guides/rust/failures.md")]
+    #[doc = include_str!("../../docs/guides/failures.md")]
     struct Failures;
-    #[doc = include_str!("../../docs/guides/rust/files.md")]
+    #[doc = include_str!("../../docs/guides/files.md")]
     struct Files;
-    #[doc = include_str!("../../docs/guides/rust/model.md")]
+    #[doc = include_str!("../../docs/guides/model.md")]
     struct Model;
-    #[doc = include_str!("../../docs/guides/rust/pipelines.md")]
+    #[doc = include_str!("../../docs/guides/pipelines.md")]
     struct Pipelines;
-    #[doc = include_str!("../../docs/guides/rust/rayon.md")]
+    #[doc = include_str!("../../docs/guides/rayon.md")]
     struct Rayon;
-    #[doc = include_str!("../../docs/guides/rust/resume.md")]
+    #[doc = include_str!("../../docs/guides/resume.md")]
     struct Resume;
-    #[doc = include_str!("../../docs/guides/rust/simulation.md")]
-    struct Simulation;
-    #[doc = include_str!("../../docs/guides/rust/streams.md")]
+    #[doc = include_str!("../../docs/guides/run.md")]
+    struct Run;
+    #[doc = include_str!("../../docs/guides/streams.md")]
     struct Streams;
-    #[doc = include_str!("../../docs/guides/rust/tokio.md")]
-    struct Tokio;
-    #[doc = include_str!("../../docs/guides/rust/unattended.md")]
+    #[doc = include_str!("../../docs/guides/unattended.md")]
     struct Unattended;
-    #[doc = include_str!("../../docs/reference/rust/processes.md")]
-    struct Processes;
+    #[doc = include_str!("../../docs/reference/rust.md")]
+    struct Reference;
 }
 
 /// The executor entry for this crate's own tests. Not part of the API.

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("cluster")
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "python/examples"
 #: The manual's pages whose examples need a remote cluster, each with the fixture that provides it.
-CLUSTER_FIXTURE_BY_PAGE = {"detached": "sharing", "gpus": "with_gpu"}
+CLUSTER_FIXTURE_BY_PAGE = {"run": "sharing", "gpus": "with_gpu"}
 DAG_OUTPUT = [
     "the squares add up to 328350, 0 were made here",
     "['FILE A', 'FILE B', 'FILE C', 'FILE D', 'e is missing']",

@@ -210,7 +210,7 @@ def test_pools_get_the_settings_of_large_libraries(program):
 
 @pytest.mark.embedded
 def test_manual_lists_the_settings_of_the_process():
-    page = (Path(__file__).parents[2] / "docs/guides/python/process-pool.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/python.md").read_text()
     assert [name for name in SETTINGS if f"`{name}" not in page] == []
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import allhands
 
-PAGE = Path(__file__).parents[2] / "docs/reference/python/api.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/python.md"
 NAMES = doctests.public_names()
 
 #: Users get instances of these classes from functions, and do not call their constructors.

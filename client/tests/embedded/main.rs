@@ -1,7 +1,7 @@
 //! Tests on an embedded cluster, whose executors are processes of this test binary. All these tests
 //! share one binary, because each binary takes seconds to link.
 //!
-//! The same tests run on [threads](../../../docs/reference/rust/threads.md). One that needs more is
+//! The same tests run on [threads](../../../docs/reference/rust.md). One that needs more is
 //! ignored there.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]

@@ -65,27 +65,27 @@ table! {
         ALLHANDS_OBSERVE,
         /// the directory for the [cache](../concepts/cache.md#where-results-are-stored) and the
         /// history of programs without a cluster. If you set it, it also holds
-        /// [originals](originals.md#what-is-kept-and-for-how-long)
+        /// [originals](files.md#what-is-kept-and-for-how-long)
         ///
         /// Default: `allhands` in `XDG_CACHE_HOME` or `~/.cache`
         ALLHANDS_CACHE,
-        /// how much the [originals of replaced files](originals.md#what-is-kept-and-for-how-long)
+        /// how much the [originals of replaced files](files.md#what-is-kept-and-for-how-long)
         /// may take
         ///
         /// Default: `10GB`
         ALLHANDS_ORIGINALS_BYTES,
         /// `0` turns off the
-        /// [history of programs without a cluster](dashboard.md#without-a-cluster)
+        /// [history of programs without a cluster](../operations/monitoring.md#without-a-cluster)
         ///
         /// Default: it is kept
         ALLHANDS_HISTORY,
         /// Python only: `0` uses
-        /// [the workers' own Python](python/environment.md#a-workers-own-python)
+        /// [the workers' own Python](python.md#a-workers-own-python)
         ///
         /// Default: yours is sent
         ALLHANDS_SEND_ENVIRONMENT,
         /// Python only: `0` makes each process
-        /// [import its packages](python/processes.md#packages-are-imported-once) itself
+        /// [import its packages](python.md#packages-are-imported-once) itself
         ///
         /// Default: a worker imports them once
         ALLHANDS_PRELOAD,
@@ -101,7 +101,7 @@ table! {
 
     OptionEnv {
         /// where workers install a script's
-        /// [declared dependencies](python/environment.md#declared-dependencies)
+        /// [declared dependencies](python.md#declared-dependencies)
         ///
         /// Default: `/var/tmp/allhands-python-UID`
         ALLHANDS_ENVIRONMENTS,

@@ -1,7 +1,7 @@
 """The process-wide settings that a `Pool` or an `Executor` gives its processes.
 
 The standard pools have them with every start method: a fork inherits them, and a spawned process
-runs the top of the script again. `docs/guides/python/process-pool.md` lists this table.
+runs the top of the script again. `docs/reference/python.md` lists this table.
 """
 
 import sys

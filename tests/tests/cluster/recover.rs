@@ -84,7 +84,7 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
     drop(others);
 }
 
-/// Follows the steps of docs/operations/backup.md.
+/// Follows the steps of docs/operations/faults.md.
 pub(crate) fn cluster_is_restored_from_a_backup() {
     let dev = cluster();
     let kept_before = kept(&dev);
