@@ -70,6 +70,21 @@ class Executor(futures.ProcessPoolExecutor):
     globals from call to call. If a process dies, only its own future fails, and the executor stays
     usable.
 
+    It differs from `ProcessPoolExecutor` in these smaller ways:
+
+    * A future counts as running as soon as its call is sent, which is ahead of time. While calls
+      take less than 10 ms, up to 128 are sent for each slot, or 16 if `max_workers` limits them.
+    * On a cluster, some calls are also sent for workers that may yet join. Cancelling the pending
+      future of such a call may stop it midway.
+    * A call that cannot be pickled gives a warning at once, and ends its `map`.
+    * On a cluster, `max_workers` limits the calls that run at once, not the number of processes.
+    * With `max_workers=1`, all calls run in a single process. On a cluster, they may move to a new
+      one if a worker is lost, the leader changes, or the program changes its directory or its code.
+      The first call there fails, unless an earlier one has. If the calls keep no state, call
+      `allhands.exempt("single process")`.
+    * Calls that a task makes lack the common settings, since they run in other processes. So does
+      an `allhands.task` function that has options of its own.
+
     Parameters
     ----------
     max_workers : int, optional

@@ -603,6 +603,8 @@ class Memory:
     The caller computes a missing result in its own process. Equal calls from other threads, tasks
     and programs wait for it. Large arrays in cached results are copy-on-write memory maps.
 
+    Without a cluster, a forked child cannot use the cache if its parent has already used it.
+
     Parameters
     ----------
     location : str, path or None

@@ -53,6 +53,9 @@ class Parallel:
     A slot is room for one running task, usually a core. Times are seconds or a `timedelta`.
     Options that are left out come from `joblib.parallel_config`, if that has set them.
 
+    Calls that run in the caller's own thread ignore `timeout`. If a module makes calls during its
+    import, a task that imports it runs them one after the other.
+
     Parameters
     ----------
     n_jobs : int, optional

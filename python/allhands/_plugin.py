@@ -19,7 +19,9 @@ from allhands._shipping import _sources
 def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any]:
     """Make joblib's own `Parallel` run on the cluster, inside a `with` block.
 
-    Use it for libraries that call joblib, such as scikit-learn.
+    Use it for libraries that call joblib, such as scikit-learn. Once allhands is imported, you can
+    also pass `backend="allhands"` to joblib's `Parallel`. In a task, that `Parallel` computes all
+    results before its generator yields the first.
 
     Parameters
     ----------

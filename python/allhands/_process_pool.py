@@ -67,6 +67,20 @@ class Pool(multiprocessing.pool.Pool):
     Its processes are those of an `Executor`, and so are no forks of the program. If one dies, its
     call runs again, and fails at the third time.
 
+    It differs from `multiprocessing.Pool` in these smaller ways:
+
+    * The initializer runs before a process's first call, or at once if it holds a queue or a lock.
+    * A result that is missing after `terminate` or a `with` block raises `TaskCancelledError`.
+    * An exception of a callback is logged, and further results still arrive.
+    * If a function raises `StopIteration`, you get an exception, and no result is silently missing.
+    * `current_process()._identity` counts the pool's processes on each machine from 1. So on a
+      cluster it needs `allhands.exempt("_identity")`.
+    * A call that cannot be pickled also gives a warning at once, and a `map` sends no further call.
+    * On a cluster, `map` makes about 1,000 chunks by default, unless `processes` is given.
+    * With a policy that concerns single calls, such as `retries`, `chunksize` is ignored.
+    * The program carries out the tasks' operations on its locks, queues and pipes. So it must not
+      close a pipe while a task uses it.
+
     Parameters
     ----------
     processes : int, optional

@@ -247,7 +247,10 @@ def freeze_globals() -> None:
 
     Normally each call checks the globals that its function uses, which takes time if they are
     large. After this line, tasks get the value that a global had at the first call that used it.
-    Only a global to which you assign a new function, class or other callable is sent again.
+
+    A global is still sent again if you assign a new function, class or other callable to it, or if
+    a call has another `max_nbytes` or `mmap_mode`. That also happens when a call first uses two
+    globals that share an object, such as `prices` and `shop = [prices]`.
 
     A new `Pool` or `Executor` takes the globals anew. All calls do if you call this function again.
     Cached tasks and named runs always get the current values, which are part of their keys.

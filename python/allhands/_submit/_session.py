@@ -316,6 +316,9 @@ def shutdown() -> None:
     Detached jobs keep running. The next call connects again, as a new job. A program that ends
     well without `shutdown` first waits for the calls that it has submitted.
 
+    Until `shutdown`, a program stays with the cluster of its first call. If a new cluster has taken
+    the old one's directory, the next call joins it. Either way, create your pools anew.
+
     Examples
     --------
     >>> import allhands

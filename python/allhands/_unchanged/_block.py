@@ -43,7 +43,11 @@ def pools(
     Use it for libraries that make their own pool. The block holds for all threads. Thread pools,
     subclasses and pools that were made before stay as they are. Without a cluster and without
     options, so does a pool that would fork. `python -m allhands` does the same for a whole program,
-    and for joblib too.
+    and for joblib too. It also gives all calls the program's hash seed.
+
+    A `Pool` counts as forked when it is made, and an executor at its first call. To end a stuck
+    call, kill the pool's processes through `multiprocessing.active_children()`,
+    `executor._processes` or `terminate_workers()`. Killing one ends all calls of that pool.
 
     Parameters
     ----------
