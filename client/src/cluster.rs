@@ -48,6 +48,23 @@ pub(crate) fn default_cluster() -> MutexGuard<'static, Option<Cluster>> {
 ///
 /// [`#[allhands::main]`](macro@crate::main) calls this when `main` returns. `process::exit` does
 /// the same, and so does the end of a program that uses [`init`](crate::init()).
+///
+/// # Rare cases
+///
+/// * The wait is announced after two seconds. It includes the calls that tasks have left behind,
+///   unless a task has made a call of a kind that is not waited for.
+/// * A dropped `.await` counts as a wait that has timed out.
+/// * A cancellation is no unread failure, nor is a failure that was read through a dependent call.
+/// * `exit(0)` does not wait for a `Parallel` or a loop that is still running on another thread. It
+///   waits 10 s for a callback of `on_done`, and then exits with status 1. Rust blocks any second
+///   `exit` meanwhile, also that of a handler for Ctrl-C.
+/// * `exit(0)` cancels the calls if a logger or a function of `Cluster::listen` calls it. It also
+///   cancels them with musl, which tells nobody the status.
+/// * An exit first gives the cluster what detached jobs need, as dropping them does. `_exit` tells
+///   the cluster nothing.
+/// * A signal still kills the process, after at most 2 s if the cluster does not answer. Other
+///   threads run until then. The first process of a container, which Linux would spare, exits with
+///   128 plus the signal's number.
 pub fn shutdown() {
     wait_for_calls(Duration::MAX);
     process::end_lingering();
@@ -237,6 +254,12 @@ impl Cluster {
     /// dropped.
     ///
     /// Without a listener, lines become `tracing` events with the target `allhands::task`.
+    ///
+    /// Spans are rebuilt around a task's `tracing` events, so their times are not the task's. A
+    /// field's value is cut to 1 KiB, and an event to 4 KiB. Lines leave the task's process at
+    /// once, so they survive a crash. In a flood they wait up to 0.1 s, or until a more severe line
+    /// or `log::logger().flush()`. A subscriber that a task installs takes the lines instead, if it
+    /// is installed before the first event or span of its process.
     ///
     /// ```no_run
     /// use allhands::{Cluster, TaskMessage};

@@ -22,6 +22,19 @@
 ///   crate. A generic type is named with its arguments.
 ///
 /// The macro stands wherever an item may, and holds for the whole program.
+///
+/// # What the checks miss
+///
+/// These differences from threads give no error, even without an exemption:
+///
+/// * A changed static in a dependency, a stripped executable or a test. So too a static that is
+///   lazy, holds a function, is reached only through one accessor, or is mentioned by an
+///   initializer. Pass the value instead.
+/// * A changed lock in a `transparent` struct. Return the values instead.
+/// * A skipped field that fits into padding, is in a variant, or stands beside `flatten`,
+///   `transparent` or `skip_serializing_if`. It never travels.
+/// * A skipped field behind a pointer, or beside `flatten`, `tag` or `with`. A loop over mutable
+///   elements resets it.
 #[macro_export]
 macro_rules! exempt {
     (static $name:path) => {

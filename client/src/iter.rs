@@ -31,6 +31,11 @@
 //! A task runs all adapters on a *piece* of consecutive items. The pieces depend only on the number
 //! of items, so a sum of floats is the same on any cluster.
 //! [`with_max_len`](DistIter::with_max_len) describes their lengths.
+//! The program sends every item, except those of a range or a shared array.
+//!
+//! `reduce`, `reduce_with`, `try_reduce`, `product`, `min`, `max`, `min_by` and `max_by` combine
+//! the values of the pieces in further tasks, and values above 1 MiB stay on the workers. The other
+//! methods, and all loops over mutable elements, combine them in the program.
 
 mod adapters;
 pub(crate) mod captures;
@@ -98,6 +103,10 @@ impl<C: Chain> DistIter<C> {
     ///
     /// Progress counts items. Options that concern a task, such as `retries` and `timeout`, apply
     /// to a piece.
+    ///
+    /// A named run keeps the results of pieces. If `collect`, `try_collect`, `try_for_each` or
+    /// `into_iter` meets an `Err`, `retries` applies to its piece, and a named run does not keep
+    /// that piece.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;

@@ -41,6 +41,8 @@ use crate::payload::{Codec, EncodeFn, encode, encoder};
 /// shared reference.
 ///
 /// The list may also have `self`, and `name = expression` for a field or a computed value.
+///
+/// The variables are encoded at once, so a later change does not reach the closure.
 #[macro_export]
 macro_rules! capture {
     ($($list_and_closure:tt)*) => {

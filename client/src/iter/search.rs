@@ -36,6 +36,8 @@ impl<C: Chain> DistIter<C> {
     }
 
     /// Returns the first item for which `f` is true.
+    ///
+    /// It waits for the pieces before its match, and fails if a later item panics meanwhile.
     #[track_caller]
     pub fn find_first<F>(self, f: F) -> Result<Option<Owned<C>>>
     where

@@ -25,7 +25,7 @@ pub trait DistSlice<T> {
         Self::Slice: SerdeItems<T>;
 
     /// Like rayon's `par_iter_mut`. Each element is replaced by its task's copy. If the loop stops
-    /// early, only some have been replaced.
+    /// early, only some have been replaced. A field that serde skips keeps its value.
     fn dist_iter_mut(&mut self) -> LoopOver<Self::Slice, T, SliceMut<'_, T>>
     where
         Self::Slice: SerdeItems<T>;
