@@ -1,4 +1,15 @@
 # The image that packaging/Containerfile builds, with its tag.
+#
+# To build one for both x86 and Arm:
+#   packaging/dist --arch x86_64 && packaging/dist --arch aarch64
+#   podman build --file packaging/Containerfile --platform linux/amd64,linux/arm64 --manifest "$IMAGE" target/dist
+#   podman manifest push "$IMAGE"
+#
+# To install a script's declared dependencies, workers need uv and the wheel of allhands. Run python/wheel, and build this image in
+# target/python/dist, with your own version of Python. Then build the image of allhands with `--build-arg BASE=NAME`.
+#   FROM python:3.13-slim
+#   COPY *.whl /srv/wheels/
+#   RUN pip install uv && mkdir /etc/uv && echo 'find-links = ["/srv/wheels"]' >/etc/uv/uv.toml
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -56,6 +67,9 @@ workers:
   # A worker offers the limit of each resource, or else its request: a slot for each whole core (at least one), the memory, and any */gpu.
   # Arrays and the Python environments that programs send take up to half of ephemeral-storage. Installed dependencies take more.
   # What you leave out is requested as {cpu: 250m, memory: 2Gi, ephemeral-storage: 10Gi}, which is small enough for a laptop.
+  # Prefer a request of memory to a limit. With control groups of version 2, a task that reaches a limit gets the whole container
+  # OOMKilled. It runs again, and so can end up to four workers in turn. If you need a limit, declare the memory of your tasks, or set
+  # `singleProcessOOMKill: true` for the kubelet (Kubernetes 1.32). /dev/shm holds up to half of the memory, and counts towards it.
   resources: {}
   # amd64 or arm64. Set it if your nodes differ.
   arch: ""
@@ -69,6 +83,7 @@ workers:
   env: []
   envFrom: []
   # Whether tasks get the container's variables: these, the image's, and those that the cloud adds. They never get its ALLHANDS_*.
+  # Their HOME is /tmp, which lasts as long as the pod.
   inheritEnv: true
   # Each key replaces that of the securityContext above.
   securityContext: {}

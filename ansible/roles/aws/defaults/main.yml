@@ -1,7 +1,10 @@
 ---
+# If you set allhands_subnet, it must be public, and its VPC must have DNS hostnames turned on.
+# If you set allhands_image, and its login user is not `admin`, set ansible_user.
 allhands_state: present
 allhands_cluster_name: allhands
 allhands_coordinator_count: 3
+# After raising this, run provision.yml and scale.yml. After lowering it, provision.yml shows how to let the surplus workers leave.
 allhands_worker_count: 3
 allhands_coordinator_type: t3.medium
 allhands_worker_type: m6i.large
