@@ -58,7 +58,7 @@ impl Parse for Capture {
 impl Capture {
     pub(crate) fn expand(self) -> TokenStream {
         let Self { library, variables, closure } = self;
-        let ExprClosure { or1_token, inputs, output, body, .. } = closure;
+        let ExprClosure { inputs_begin, inputs, output, body, .. } = closure;
         let private = quote!(#library::__private::captures);
         // An error about a variable points at its name.
         let listed = variables.iter().map(|Variable { name, value }| {
@@ -75,7 +75,7 @@ impl Capture {
         let (patterns, types): (Vec<_>, Vec<_>) = inputs.iter().map(split_type).unzip();
         // Errors about this closure point at the user's.
         let mut inner =
-            quote_spanned!(or1_token.span=> move |#names, (#(#patterns,)*)| #output #body);
+            quote_spanned!(inputs_begin.span=> move |#names, (#(#patterns,)*)| #output #body);
         if variables.iter().any(|variable| variable.name == "self") {
             inner = rename_self(inner);
         }

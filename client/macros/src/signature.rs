@@ -7,8 +7,8 @@ use syn::spanned::Spanned;
 use syn::visit::Visit;
 use syn::visit_mut::VisitMut;
 use syn::{
-    Error, FnArg, GenericParam, Generics, Ident, ItemFn, Lifetime, Pat, ReturnType, Signature,
-    Type, TypeImplTrait, TypeReference, parse_quote,
+    Error, FnArg, GenericParam, Generics, Ident, ItemFn, Lifetime, Pat, ReceiverKind, ReturnType,
+    Safety, Signature, Type, TypeImplTrait, TypeReference, parse_quote,
 };
 
 /// The maximum number of parameters, as in `allhands::Function`.
@@ -35,9 +35,11 @@ pub(crate) fn parse_parameters(function: &ItemFn) -> syn::Result<Vec<Parameter>>
         match input {
             FnArg::Receiver(receiver) => {
                 let method = &signature.ident;
-                let call = match receiver.reference {
-                    Some(_) => format!("`delayed(|value: T| value.{method}())`"),
-                    None => format!("`delayed(T::{method})`"),
+                let call = match receiver.kind {
+                    ReceiverKind::Reference(..) => {
+                        format!("`delayed(|value: T| value.{method}())`")
+                    }
+                    _ => format!("`delayed(T::{method})`"),
                 };
                 let message = "#[task] goes on free functions. For a method of `T` write";
                 errors.add(receiver.span(), &format!("{message} {call}"));
@@ -64,9 +66,9 @@ fn reject_unsupported(signature: &Signature, errors: &mut Errors) {
             "a task cannot have a raw identifier as its name: rename the function",
         );
     }
-    if let Some(unsafety) = &signature.unsafety {
+    if let Safety::Unsafe(keyword) = &signature.safety {
         let message = "a task cannot be `unsafe`: put the unsafe call into a safe function";
-        errors.add(unsafety.span(), message);
+        errors.add(keyword.span(), message);
     }
     if let Some(abi) = &signature.abi {
         errors.add(abi.span(), "a task cannot be `extern`: call it from an ordinary function");
@@ -136,7 +138,7 @@ impl VisitMut for MakeLifetimesStatic {
         *lifetime = Lifetime::new("'static", lifetime.span());
     }
 
-    fn visit_type_bare_fn_mut(&mut self, _: &mut syn::TypeBareFn) {
+    fn visit_type_fn_ptr_mut(&mut self, _: &mut syn::TypeFnPtr) {
         // A `fn` pointer type binds its own lifetimes, so leave those unchanged.
     }
 }

@@ -7,14 +7,14 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use allhands_os::sync::Mutex;
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl,
-    ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    IoctlFlags, KernelConfig, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyOpen,
+    ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, TimeOrNow, WriteFlags,
 };
 
 use rustix::fs::OFlags;
@@ -67,7 +67,7 @@ fn reply_with_entry(reply: ReplyEntry, found: Result<(FileAttr, Caching)>) {
     }
 }
 
-const fn to_flags(flags: i32) -> OFlags {
+const fn to_flags(OpenFlags(flags): OpenFlags) -> OFlags {
     OFlags::from_bits_retain(flags as u32)
 }
 
@@ -123,28 +123,19 @@ impl Filesystem for Requests {
         &self,
         request: &Request,
         INodeNo(inode): INodeNo,
-        mode: Option<u32>,
-        user: Option<u32>,
-        group: Option<u32>,
-        size: Option<u64>,
-        accessed: Option<TimeOrNow>,
-        modified: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
+        let SetAttr { mode, uid, gid, size, atime: accessed, mtime: modified, .. } = changes;
         let set = self.tree.with(|tree| {
             let before = tree.attributes(inode)?;
-            let mode = mode.map_or(before.perm, |mode| mode as u16 & 0o7777);
+            let mode = mode.map_or(before.perm, |mode| mode.bits());
             let to_time =
                 |time| if let TimeOrNow::SpecificTime(time) = time { time } else { now() };
             let modified = modified.map_or(before.mtime, to_time);
-            let owner = (user.unwrap_or(before.uid), group.unwrap_or(before.gid));
+            let owner = (uid.unwrap_or(before.uid), gid.unwrap_or(before.gid));
             // The kernel sends the times of each file that is renamed or linked.
             if size.is_some()
                 || accessed.is_some_and(|time| to_time(time) != before.atime)
@@ -184,19 +175,22 @@ impl Filesystem for Requests {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
+        kind: FileType,
+        mode: Mode,
+        _umask: Mode,
         _device: u32,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let body = match rustix::fs::FileType::from_raw_mode(mode) {
-            rustix::fs::FileType::RegularFile => None,
-            rustix::fs::FileType::Fifo => Some(Body::Special(FileType::NamedPipe)),
-            rustix::fs::FileType::Socket => Some(Body::Special(FileType::Socket)),
+        let body = match kind {
+            FileType::RegularFile => None,
+            FileType::NamedPipe | FileType::Socket => Some(Body::Special(kind)),
             _ => return reply.error(Errno::EPERM),
         };
-        self.reply_with_node(request, reply, |tree| tree.create((parent.0, name), body, mode));
+        self.reply_with_node(request, reply, |tree| {
+            tree.create((parent.0, name), body, mode.bits().into())
+        });
     }
 
     fn mkdir(
@@ -204,13 +198,16 @@ impl Filesystem for Requests {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
+        mode: Mode,
+        _umask: Mode,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let body = Some(Body::Directory(Directory::default()));
-        self.reply_with_node(request, reply, |tree| tree.create((parent.0, name), body, mode));
+        self.reply_with_node(request, reply, |tree| {
+            tree.create((parent.0, name), body, mode.bits().into())
+        });
     }
 
     fn symlink(
@@ -220,6 +217,7 @@ impl Filesystem for Requests {
         name: &OsStr,
         target: &Path,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let body = Some(Body::Link(target.into()));
@@ -279,15 +277,16 @@ impl Filesystem for Requests {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
-        flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        flags: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let created = self.tree.with(|tree| {
-            let id = tree.create((parent.0, name), None, mode)?;
+            let id = tree.create((parent.0, name), None, mode.bits().into())?;
             let (attributes, _) = tree.hand_out(request.pid(), id)?;
             Ok((attributes, tree.open_new(request.pid(), id, to_flags(flags))?))
         });
@@ -304,7 +303,7 @@ impl Filesystem for Requests {
     }
 
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        match self.tree.with(|tree| tree.open(request.pid(), inode.0, to_flags(flags.0))) {
+        match self.tree.with(|tree| tree.open(request.pid(), inode.0, to_flags(flags))) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::FOPEN_KEEP_CACHE),
             Err(errno) => reply.error(errno),
         }
