@@ -17,18 +17,16 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: packaging/release check "$GITHUB_REF_NAME"
       # Unlike the gate, a release takes nothing from a cache.
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: rustup toolchain install
       - run: packaging/release build
-      # The test machines run Debian, whose keys Ubuntu lacks.
-      - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - run: sudo env "PATH=$PATH" packaging/try
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.runner }}
           path: target/downloads
@@ -40,8 +38,8 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v7
         with:
           path: target/downloads
           merge-multiple: true

@@ -5,7 +5,7 @@ runs:
   using: composite
   steps:
     # The releases' data was stored by 3.11, and ansible-core 2.15 supports no later version.
-    - uses: actions/setup-python@v5
+    - uses: actions/setup-python@v6
       with:
         python-version: "3.11"
     - uses: mamba-org/setup-micromamba@v2
