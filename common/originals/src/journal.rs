@@ -64,6 +64,12 @@ pub(crate) enum State {
     Cancelled,
 }
 
+impl State {
+    pub(crate) const fn is_half_done(self) -> bool {
+        matches!(self, Self::Applying | Self::Undoing)
+    }
+}
+
 /// Where a record is in its journal.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Offset(u64);

@@ -145,11 +145,8 @@ impl JobRecord {
                     }
 
                     let original = step.file().and_then(|change| {
-                        take_original(
-                            kept.get_mut(&(&*change.backup, change.number))?,
-                            step,
-                            change,
-                        )
+                        let files = kept.get_mut(&(&*change.backup, change.number))?;
+                        take_original(files, step, change, record.state)
                     });
                     let is_done = record.state == State::Done;
                     let kind = kind_of(step, original.is_some(), written.contains(step.path()));
@@ -230,15 +227,22 @@ fn take_original(
     files: &mut Vec<PathBuf>,
     step: &Step,
     change: &FileChange,
+    state: State,
 ) -> Option<(PathBuf, u64)> {
     // A disk may list a name in another spelling.
     let prefix = format!("{}-", change.number);
     let is_named = |path: &PathBuf| {
         path.file_name().is_some_and(|name| name.as_bytes().starts_with(prefix.as_bytes()))
     };
-    let at = files.iter().position(is_named);
-    let at =
-        at.or_else(|| files.iter().position(|path| change.has_displaced(path, step.path())))?;
+
+    // What the path has now says nothing about a step that has ended. A file that is still in
+    // transit then may be the task's, which a power cut has damaged.
+    let is_displaced = |path: &PathBuf| match state.is_half_done() {
+        true => change.has_displaced(path, step.path()),
+        false => change.old.is_some_and(|old| old.stat.is_at(path)),
+    };
+
+    let at = files.iter().position(is_named).or_else(|| files.iter().position(is_displaced))?;
     with_size(files.remove(at))
 }
 

@@ -61,17 +61,13 @@ enum Ending {
     Elsewhere(String),
 }
 
-fn is_half_done(state: State) -> bool {
-    matches!(state, State::Applying | State::Undoing)
-}
-
 fn finish_job(backup: &Path) -> io::Result<Ending> {
     let Some(lock) = Lock::take(backup) else { return Ok(Ending::Quiet) };
     let first = Contents::read(backup)?;
     let holder = first.as_ref().and_then(|journal| journal.header.holder.as_ref());
     if !lock.is_job_gone(holder) && !retention::is_expired(backup) {
         let records = first.iter().flat_map(|journal| &journal.records);
-        return Ok(match records.map(|record| record.state).any(is_half_done) {
+        return Ok(match records.map(|record| record.state).any(State::is_half_done) {
             true => Ending::Elsewhere(
                 holder.map_or("another machine", |holder| &holder.machine.host_name).into(),
             ),
@@ -106,7 +102,7 @@ fn finish_job(backup: &Path) -> io::Result<Ending> {
 
 /// A folder in which a transaction is half done, and which that has neither made nor removed.
 fn missing_folder(journal: &Contents) -> Option<&Path> {
-    let half_done = journal.records.iter().filter(|record| is_half_done(record.state));
+    let half_done = journal.records.iter().filter(|record| record.state.is_half_done());
     let paths: SortedSet<_> =
         half_done.flat_map(|it| &it.steps).map(|(_, step)| step.path()).collect();
     let named = journal.outputs.iter().chain([&journal.header.working_directory]).map(Path::new);
@@ -135,7 +131,7 @@ fn is_trusted(journal: &Contents) -> bool {
 
 fn in_doubt(journals: &[Contents]) -> Ending {
     let records = journals.iter().flat_map(|journal| &journal.records);
-    match records.map(|record| record.state).any(is_half_done) {
+    match records.map(|record| record.state).any(State::is_half_done) {
         true => Ending::Finished("Its records have been copied since, so the task stays half done"),
         false => Ending::Quiet,
     }
@@ -159,7 +155,16 @@ fn finish_transactions(journals: &[Contents]) -> io::Result<Ending> {
         steps.sort_by_key(|(position, _)| *position);
         let steps: Vec<_> = steps.into_iter().map(|(_, step)| step).collect();
         let set_state = |state| journals.iter().try_for_each(|it| it.set_state(number, state));
-        if let Some(what) = finish_transaction(&steps, joint_state(&states), &set_state)? {
+
+        // The journals are removed one after the other. If this program is killed too, those that
+        // remain must not have the next one apply their part of a transaction that never began.
+        let state = joint_state(&states);
+        let has_not_begun = matches!(state, State::Prepared | State::Cancelled);
+        if has_not_begun && states.contains(&State::Applying) {
+            set_state(state)?;
+        }
+
+        if let Some(what) = finish_transaction(&steps, state, &set_state)? {
             ending = Ending::Finished(what);
         }
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use allhands_originals::disk::Disk;
-use allhands_originals::{JobRecord, Settings, finish_interrupted_in};
+use allhands_originals::{ChangeKind, JobRecord, Settings, finish_interrupted_in};
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use proptest::bool::weighted;
 use proptest::prelude::*;
@@ -53,14 +53,30 @@ enum Edit {
 struct Faults {
     full_disk: Option<u32>,
     kill: Option<u32>,
-    user_writes: Option<(u32, usize)>,
+    user_writes: Option<UserWrites>,
     /// Somebody runs `allhands originals` on another machine, if the disk has one.
     other_machine: Option<u32>,
 }
 
+/// The user writes a file before each of some disk operations in a row.
+#[derive(Debug, Clone, Copy)]
+struct UserWrites {
+    start: Moment,
+    count: u32,
+    file: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Moment {
+    Operation(u32),
+    /// A file is checked and then renamed, so a write between the two is the hardest case. Among
+    /// all operations, hardly a run would hit that of a step which is being undone.
+    Rename(u32),
+}
+
 /// The outcomes of running tasks arrive together. If the program is killed meanwhile, the user may
 /// write a file before the next program starts, and that program may be killed too.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Arrival {
     /// The position of the first, counted from the newest call.
     first: usize,
@@ -98,7 +114,11 @@ fn edit() -> impl Strategy<Value = Edit> {
 fn arrival() -> impl Strategy<Value = Arrival> {
     let operation = || prop_oneof![0..20_u32, 0..60_u32];
     let sometimes = move || option::weighted(0.3, operation());
-    let user_writes = option::weighted(0.3, (operation(), 0..4_usize));
+    let start =
+        prop_oneof![operation().prop_map(Moment::Operation), (0..12_u32).prop_map(Moment::Rename),];
+    let user_writes = (start, prop_oneof![Just(1), 2..12_u32], 0..4_usize)
+        .prop_map(|(start, count, file)| UserWrites { start, count, file });
+    let user_writes = option::weighted(0.4, user_writes);
     let faults = (sometimes(), sometimes(), user_writes, sometimes()).prop_map(
         |(full_disk, kill, user_writes, other_machine)| Faults {
             full_disk,
@@ -328,11 +348,19 @@ impl World {
     fn suffer<T>(&self, faults: Faults, files: &[PathBuf], work: impl FnOnce() -> T) -> Option<T> {
         let (user, files, disk) = (Rc::clone(&self.user), files.to_vec(), self.disk);
         let directories = self.known_directories();
-        let mut operations = 0..;
+        let (mut operations, mut renames) = (0.., 0..);
+        let mut writes_left = 0;
         let hook = move |renamed_to: Option<&Path>| {
             let number = operations.next();
-            if let Some((_, which)) = faults.user_writes.filter(|it| Some(it.0) == number) {
-                let (path, is_in_place) = (&files[which % files.len()], which % 2 == 0);
+            let rename = renamed_to.and_then(|_| renames.next());
+            let now = [number.map(Moment::Operation), rename.map(Moment::Rename)];
+            if let Some(writes) = faults.user_writes.filter(|it| now.contains(&Some(it.start))) {
+                writes_left = writes.count;
+            }
+
+            if let Some(UserWrites { file, .. }) = faults.user_writes.filter(|_| writes_left > 0) {
+                writes_left -= 1;
+                let (path, is_in_place) = (&files[file % files.len()], file % 2 == 0);
                 // No program can notice a file that appears just before its plain rename.
                 let is_target = renamed_to.is_some_and(|to| fold(disk, to) == fold(disk, path));
                 if !is_target || is_in_place && disk.stat(path).is_ok() {
@@ -509,6 +537,15 @@ impl World {
         for job in JobRecord::find_all(&self.known_directories()) {
             let files = job.changes().unwrap().files;
             for file in files.iter().filter(|file| file.original.is_some()) {
+                // The user has edited a task's file as that was taken back, and then saved a newer
+                // one. The edit cannot be told from a damaged file of the task, so it is only listed.
+                if file.kind == ChangeKind::Unknown
+                    && file.path.extension() == Some("slot".as_ref())
+                {
+                    missing.remove(&fs::read_to_string(&file.path).unwrap());
+                    continue;
+                }
+
                 // With the path empty, the newest original comes first, and then the one before it.
                 if files.iter().find(|it| it.path == file.path && it.original.is_some())
                     == Some(file)
@@ -545,6 +582,34 @@ fn insert(tree: &mut Tree, path: &Path, node: Node) {
     let parents = path.ancestors().skip(1).take_while(|parent| !parent.ends_with("folder"));
     tree.extend(parents.map(|parent| (parent.into(), Node::Directory)));
     tree.insert(path.into(), node);
+}
+
+#[test]
+fn task_on_two_disks_is_not_half_applied_after_two_kills() {
+    let weaknesses = Weaknesses { ignores_case: true, ..Weaknesses::default() };
+    for (kill, next_kill) in (38..48).flat_map(|kill| (2..6).map(move |next| (kill, Some(next)))) {
+        let mut world = World::new(weaknesses, true, false);
+        world.call(&[Edit::Rename((0, 1), 0), Edit::Write((1, 1))]);
+
+        let faults = Faults { kill: Some(kill), ..Faults::default() };
+        world.arrive(Arrival { count: 1, faults, next_kill, ..Arrival::default() }, true);
+    }
+}
+
+#[test]
+fn file_of_a_task_that_a_power_cut_has_damaged_is_not_put_back() {
+    for seed in 0..100 {
+        let mut world = World::new(Weaknesses::default(), false, false);
+        let arrival = Arrival { count: 1, ..Arrival::default() };
+        world.call(&[Edit::Write((0, 1))]);
+        world.arrive(arrival, true);
+
+        // The second task replaces this edit, so that the path has two originals.
+        world.edit_as_user(Edit::Write((0, 1)));
+        world.call(&[Edit::Write((0, 1))]);
+        world.arrive(Arrival { power_cut: Some(seed), ..arrival }, true);
+        world.check_all_can_be_put_back();
+    }
 }
 
 proptest! {
