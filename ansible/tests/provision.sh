@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests creating and removing machines on AWS: what docs/guides/cloud.md promises, and what is
+# Tests creating and removing machines on AWS: what ansible/README.md promises, and what is
 # refused. moto's server plays AWS. It has no machines to log in to, so the playbook connects to
 # this one (ansible_connection=local). The tools in tests/requirements.txt must be on the PATH
 # (`.ci/lint` installs them in target/ansible/bin).

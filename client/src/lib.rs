@@ -48,6 +48,7 @@
 //! # Features
 //!
 //! * `embedded` (default): a cluster inside the program, used when `ALLHANDS_CLUSTER` is not set.
+//! * `eyre`: tasks may return eyre's errors.
 //! * `ndarray`: views of shared arrays.
 //! * `npy`: reading and writing NumPy's `.npy` files.
 
