@@ -211,3 +211,18 @@ def test_inode_numbers_owners_and_access_times_behave(laptop):
     """
     run(laptop, text)
     assert (laptop.project / "new").stat().st_uid == os.geteuid()
+
+
+@pytest.mark.gate(laptop="dev")
+def test_long_path_that_only_the_program_has_is_not_missed_in_silence(laptop):
+    text = """
+path = Path("..", *["d" * 200] * 15)
+path.mkdir(parents=True)
+task(path.exists)()
+"""
+    assert "a task has looked for" in laptop.fail(PRELUDE + text)
+
+
+def test_directories_deeper_than_any_path_are_refused(laptop):
+    text = "task(lambda: [os.mkdir('d') or os.chdir('d') for _ in range(2_500)])()"
+    assert "too long" in laptop.fail(PRELUDE + text)

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use allhands_common::options::process::run_context;
 use allhands_common::path::PathBytes;
 use allhands_os::file_system::is_system_path;
-use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
+use allhands_os::observe::{self, Call};
 use allhands_os::write_watch::Writing;
 use allhands_variables::{ALLHANDS_OBSERVE, PREFIX};
 use rustix::fs::{Access, Mode, OFlags, access, open};
@@ -192,19 +192,20 @@ pub fn note_lookups(lookups: &[Lookup]) {
 
 /// Notes a file that any process of the program has said it lacks. Its driver calls this.
 pub fn note_complaint(notes_file: &CStr, path: &[u8]) {
-    let mut buffer = [0; PATH_BYTES_MAX];
-    let path = observe::absolute_path(path, &mut buffer);
-    if let Some(path) = path.filter(|path| access(*path, Access::EXISTS).is_err()) {
-        append(notes_file, Note::Missed, [path.to_bytes(), &[], &[]]);
-    }
+    observe::with_absolute_path(path, |path| {
+        if access(path, Access::EXISTS).is_err() {
+            append(notes_file, Note::Missed, [path.to_bytes(), &[], &[]]);
+        }
+    });
 }
 
 /// Notes what any process of the program is about to do. Its driver calls this.
 pub fn note_writing(notes_file: &CStr, writing: Writing, path: &Path) {
-    let mut buffer = [0; PATH_BYTES_MAX];
-    let Some(path) = observe::absolute_path(path.as_os_str().as_bytes(), &mut buffer) else {
-        return;
-    };
+    let note = |whole: &CStr| note_absolute_writing(notes_file, writing, whole);
+    observe::with_absolute_path(path.as_os_str().as_bytes(), note);
+}
+
+fn note_absolute_writing(notes_file: &CStr, writing: Writing, path: &CStr) {
     let exists = || access(path, Access::EXISTS).is_ok();
     let notes: &[Note] = match writing {
         Writing::Test if exists() => &[],
@@ -281,8 +282,10 @@ fn is_own_thread() -> bool {
 
 impl Observer {
     fn note(&self, note: Note, path: &[u8], pattern: &[u8]) {
-        let mut buffer = [0; PATH_BYTES_MAX];
-        let Some(whole) = observe::absolute_path(path, &mut buffer) else { return };
+        observe::with_absolute_path(path, |whole| self.note_absolute(note, whole, pattern));
+    }
+
+    fn note_absolute(&self, note: Note, whole: &CStr, pattern: &[u8]) {
         let bytes = whole.to_bytes();
         let path = Path::new(OsStr::from_bytes(bytes));
 

@@ -106,8 +106,11 @@ pub type Observer = fn(Call<'_>);
 
 type Function = unsafe extern "C" fn(usize, usize, usize, usize, usize, usize) -> usize;
 
-/// The maximum length of an observed path, whose buffer is on the caller's stack.
+/// The length of the usual buffer for an observed path, which is on the caller's stack.
 pub const PATH_BYTES_MAX: usize = 1536;
+
+/// A directory and a path relative to it, each as long as Linux allows.
+const LONG_PATH_BYTES_MAX: usize = 2 * libc::PATH_MAX as usize;
 
 /// The observer that an executor on a cluster has for its workspace.
 static OF_WORKSPACE: OnceLock<Observer> = OnceLock::new();
@@ -408,14 +411,36 @@ unsafe fn after_call(shape: Shape, arguments: Arguments, result: usize) {
     unsafe { *errno = error };
 }
 
+/// Calls `fill` with a buffer for a path, and with a larger one if it returns `None`. A signal
+/// handler may have a small stack, so only a long path takes much of it.
+pub(crate) fn with_path_buffer<R>(mut fill: impl FnMut(&mut [u8]) -> Option<R>) -> Option<R> {
+    #[inline(never)]
+    fn with<const BYTES: usize, R>(fill: &mut dyn FnMut(&mut [u8]) -> Option<R>) -> Option<R> {
+        fill(&mut [0; BYTES])
+    }
+
+    with::<PATH_BYTES_MAX, R>(&mut fill).or_else(|| with::<LONG_PATH_BYTES_MAX, R>(&mut fill))
+}
+
+/// Calls `act` with the [`absolute_path`] of `path`, if Linux can name that.
+pub fn with_absolute_path<R>(path: &[u8], act: impl FnOnce(&CStr) -> R) -> Option<R> {
+    let mut act = Some(act);
+    with_path_buffer(|buffer| {
+        let whole = absolute_path(path, buffer)?;
+        act.take().map(|act| act(whole))
+    })
+}
+
 /// Makes `path` absolute, and resolves `.` and `..` lexically. Returns `None` if the result does
 /// not fit into `buffer`. This does not allocate, so an observer may call it.
 pub fn absolute_path<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> {
     let mut end = 0;
     if !path.starts_with(b"/") {
-        // SAFETY: `getcwd` writes at most `buffer.len()` bytes.
-        let has_failed =
-            unsafe { libc::getcwd(buffer.as_mut_ptr().cast(), buffer.len()) }.is_null();
+        // Where the kernel's name is too long, the C library's `getcwd` would allocate, and list
+        // each directory up to the root.
+        // SAFETY: the call writes at most `buffer.len()` bytes.
+        let length = unsafe { libc::syscall(libc::SYS_getcwd, buffer.as_mut_ptr(), buffer.len()) };
+        let has_failed = length < 0 || !buffer.starts_with(b"/");
         end = buffer.iter().position(|byte| *byte == 0).filter(|_| !has_failed)?;
         end -= usize::from(buffer[..end] == *b"/");
     }

@@ -26,7 +26,7 @@ use libc::{
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
-use crate::observe::{PATH_BYTES_MAX, unobserved};
+use crate::observe::unobserved;
 
 /// What a process is about to do to a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -224,7 +224,7 @@ fn is_shell(process: u32) -> bool {
 
 fn read_path(call: &seccomp_notif, PathArgument(directory, path): PathArgument) -> Option<PathBuf> {
     let process = PathBuf::from(format!("/proc/{}", call.pid));
-    let mut buffer = [0; PATH_BYTES_MAX];
+    let mut buffer = [0; libc::PATH_MAX as usize];
     let memory = File::open(process.join("mem")).ok()?;
     let length = memory.read_at(&mut buffer, call.data.args[path]).ok()?;
     let end = buffer[..length].iter().position(|byte| *byte == 0)?;

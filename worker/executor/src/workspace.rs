@@ -66,7 +66,7 @@ use allhands_common::path::PathBytes;
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_os::observe::repair::{self, Failed};
-use allhands_os::observe::{self, Call, PATH_BYTES_MAX, unobserved};
+use allhands_os::observe::{self, Call, unobserved};
 use allhands_os::sync::Mutex;
 use allhands_os::{file_system, view};
 use allhands_store::tree::{stamp, under_root};
@@ -512,9 +512,10 @@ impl Workspace {
     /// If a task's `path` is in the outputs, calls `act` with that path made absolute, and with the
     /// program's name for it. This does not allocate.
     fn with_output_path<R>(&self, path: &[u8], act: impl FnOnce(&Path, &Path) -> R) -> Option<R> {
-        let mut buffer = [0; PATH_BYTES_MAX];
-        let place = OsStr::from_bytes(observe::absolute_path(path, &mut buffer)?.to_bytes());
-        Some(act(place.as_ref(), self.observer.output_path(&self.layout, place.as_ref())?))
+        observe::with_absolute_path(path, |whole| {
+            let place = Path::new(OsStr::from_bytes(whole.to_bytes()));
+            Some(act(place, self.observer.output_path(&self.layout, place)?))
+        })?
     }
 
     /// Whether a task would find an outdated file in this process.

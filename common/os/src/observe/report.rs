@@ -9,7 +9,7 @@ use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_T
 use rustix::fs::{CWD, OFlags, fcntl_getfl, fstat, readlinkat_raw};
 
 use super::shape::{Arguments, Failure, Shape};
-use super::{Call, Observer, PATH_BYTES_MAX, SKIPS_NEXT_LISTING};
+use super::{Call, Observer, SKIPS_NEXT_LISTING, with_path_buffer};
 use crate::disk::is_full;
 
 /// The maximum number of a command's arguments that are reported.
@@ -211,12 +211,13 @@ fn report_symlink(target: &[u8], link: &[u8], observer: &dyn Fn(Call<'_>)) -> Op
     let slash = link.iter().rposition(|byte| *byte == b'/').filter(|_| !target.starts_with(b"/"));
     let directory = slash.map_or(&[][..], |at| &link[..=at]);
 
-    let mut buffer = [0; PATH_BYTES_MAX];
-    let whole = buffer.get_mut(..directory.len() + target.len())?;
-    whole[..directory.len()].copy_from_slice(directory);
-    whole[directory.len()..].copy_from_slice(target);
-    observer(Call::LinksTo(whole));
-    Some(())
+    with_path_buffer(|buffer| {
+        let whole = buffer.get_mut(..directory.len() + target.len())?;
+        whole[..directory.len()].copy_from_slice(directory);
+        whole[directory.len()..].copy_from_slice(target);
+        observer(Call::LinksTo(whole));
+        Some(())
+    })
 }
 
 /// Resolves `path` against the open `directory`, and calls `note` with a path that is absolute, or
@@ -228,14 +229,17 @@ pub(super) fn resolve_path_at(directory: c_int, path: &[u8], note: &dyn Fn(&[u8]
         return Some(());
     }
     let mut link = [0; 32];
-    let mut buffer = [0; PATH_BYTES_MAX];
     write!(&mut link[..], "/proc/self/fd/{directory}").ok()?;
-    let end = readlinkat_raw(CWD, CStr::from_bytes_until_nul(&link).ok()?, &mut buffer[..]).ok()?;
-    let whole = buffer.get_mut(..=end + path.len())?;
-    whole[end] = b'/';
-    whole[end + 1..].copy_from_slice(path);
-    // For a pipe or a socket, the link in `/proc` does not hold a path.
-    whole.starts_with(b"/").then(|| note(whole))
+    let link = CStr::from_bytes_until_nul(&link).ok()?;
+
+    with_path_buffer(|buffer| {
+        let end = readlinkat_raw(CWD, link, &mut *buffer).ok()?;
+        let whole = buffer.get_mut(..=end + path.len())?;
+        whole[end] = b'/';
+        whole[end + 1..].copy_from_slice(path);
+        // For a pipe or a socket, the link in `/proc` does not hold a path.
+        Some(whole.starts_with(b"/").then(|| note(whole)))
+    })?
 }
 
 /// Reads the C string at `address`. Returns `None` for a null pointer or an empty string.

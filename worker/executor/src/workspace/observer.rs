@@ -3,7 +3,7 @@
 //!
 //! The records become a task's [accesses](super::accesses), and then its [lookups](super::lookups).
 
-use std::ffi::OsStr;
+use std::ffi::{CStr, OsStr};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use allhands_calls::lookups::{
 use allhands_common::sorted::SortedMap;
 use allhands_os::file_system;
 use allhands_os::journal::Journal;
-use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
+use allhands_os::observe::{self, Call};
 use rustix::fs::Access;
 
 use super::accesses::{Record, Use};
@@ -164,8 +164,10 @@ impl Observer {
 
     /// Records a use of `path`, unless that cannot be a file of the user's.
     pub(super) fn note(&self, layout: &Layout, how: Use, path: &[u8], detail: &[u8]) {
-        let mut buffer = [0; PATH_BYTES_MAX];
-        let Some(whole) = observe::absolute_path(path, &mut buffer) else { return };
+        observe::with_absolute_path(path, |whole| self.note_absolute(layout, how, whole, detail));
+    }
+
+    fn note_absolute(&self, layout: &Layout, how: Use, whole: &CStr, detail: &[u8]) {
         let place = self.resolve(layout, Path::new(OsStr::from_bytes(whole.to_bytes())));
 
         let is_temporary =
