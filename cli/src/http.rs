@@ -5,7 +5,7 @@
 //! cluster-wide metrics.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
@@ -22,7 +22,6 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::{Extension, Router};
 use prometheus_client::encoding::text::encode;
-use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -59,27 +58,7 @@ async fn metrics(observer: Observer, shows_names: bool) -> impl IntoResponse {
         .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
-type Labels = Vec<(&'static str, Label)>;
-
-/// A label value, escaped on encoding: names from users may contain any character.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Label(String);
-
-impl From<&str> for Label {
-    fn from(text: &str) -> Self {
-        Self(text.to_owned())
-    }
-}
-
-impl EncodeLabelValue for Label {
-    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
-        self.0.chars().try_for_each(|letter| match letter {
-            '\n' => encoder.write_str("\\n"),
-            '"' | '\\' => write!(encoder, "\\{letter}"),
-            _ => encoder.write_char(letter),
-        })
-    }
-}
+type Labels = Vec<(&'static str, String)>;
 
 /// A snapshot of all metrics.
 #[derive(Debug)]
@@ -210,7 +189,7 @@ impl Metrics {
 
         let mut by_labels = BTreeMap::<Labels, (u64, u64)>::new();
         for (job, function, used) in functions {
-            let mut labels = vec![("job", Label(job.to_string()))];
+            let mut labels = vec![("job", job.to_string())];
             labels.extend(shows_names.then(|| ("function", function.as_str().into())));
             let (cpu_us, peak_bytes) = by_labels.entry(labels).or_default();
             *cpu_us += used.cpu_us;
@@ -228,7 +207,7 @@ impl Metrics {
     /// version would add a time series.
     fn add_cache(&mut self, spaces: &[CachedNamespace], shows_names: bool) {
         // An empty label is the same to Prometheus as none.
-        let label = |name: &str| Label::from(if shows_names { name } else { "" });
+        let label = |name: &str| String::from(if shows_names { name } else { "" });
         let labels = |space: &CachedNamespace| {
             vec![("owner", label(&space.owner)), ("namespace", label(&space.namespace))]
         };
