@@ -224,5 +224,5 @@ task(path.exists)()
 
 
 def test_directories_deeper_than_any_path_are_refused(laptop):
-    text = "task(lambda: [os.mkdir('d') or os.chdir('d') for _ in range(2_500)])()"
-    assert "too long" in laptop.fail(PRELUDE + text)
+    text = "task(lambda: [os.mkdir('d' * 200) or os.chdir('d' * 200) for _ in range(30)])()"
+    assert "too long" in laptop.fail(PRELUDE + text, ALLHANDS_SHARE=".")
