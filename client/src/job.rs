@@ -59,8 +59,8 @@ impl Detached {
     ///
     /// # Errors
     /// The cluster has not confirmed the calls or the executable within 30 s, or the session has
-    /// ended. Transfers to workers have no time limit. [`Error::unplaced`] lists the data that
-    /// workers cannot keep.
+    /// ended. Transfers to workers have no time limit.
+    /// [`Error::unplaced`](crate::Error::unplaced) lists the data that workers cannot keep.
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
         self.job.hand_over()?;

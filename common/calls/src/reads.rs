@@ -270,7 +270,7 @@ pub fn include(record: &[u8], group: Option<u64>) {
     }
 }
 
-/// Like [`include`], for the calls whose outcomes have arrived.
+/// Like [`include()`], for the calls whose outcomes have arrived.
 #[inline]
 pub fn include_outcomes(outcomes: &Segment) {
     if is_recording() {

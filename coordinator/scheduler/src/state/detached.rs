@@ -39,7 +39,7 @@ impl Detached {
         Self { retention_ms, open_batches: 0, retention_start, was_attached: false, blobs }
     }
 
-    /// When the job expires, unless a client attaches or it [awaits collection](super::collection).
+    /// When the job expires, unless a client attaches or it awaits collection.
     /// `None` while batches are open.
     pub const fn expires_at(&self) -> Option<ClusterTime> {
         match self.open_batches {

@@ -71,7 +71,7 @@ struct Yielding<F> {
     current_wait: Option<WaitHandle>,
 }
 
-/// Wraps `future`, which must be the whole task, in a [`Yielding`].
+/// Wraps `future`, which must be the whole task, in a `Yielding`.
 pub const fn yielding<F: Future + Unpin>(future: F) -> impl Future<Output = F::Output> {
     Yielding { future, current_wait: None }
 }
