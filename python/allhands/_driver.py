@@ -17,9 +17,6 @@ _OPTIONS_WITH_VALUE = "-W", "-X", "--check-hash-based-pycs"
 
 def describe() -> None:
     """On the user's machine, print what a worker needs to run Python with our arguments."""
-    # By this line, the command tells a failure below from a Python without allhands.
-    print("\nallhands describes this Python", flush=True)
-
     arguments = sys.argv[1:]
     at, name = _find_script(arguments)
     script = os.path.abspath(arguments[at]) if at is not None else ""

@@ -19,10 +19,11 @@ use super::driver::Executable;
 use crate::tools::lookup::{self, Interpreter, is_python};
 use crate::tools::{ALLHANDS, Entry, Tools, register, start_script};
 
-const DESCRIBE: &str = "from allhands._driver import describe; describe()";
+const DESCRIBE: &str =
+    r"from allhands._driver import describe; print('\nhas allhands', flush=True); describe()";
 
-/// `describe` prints this line first. Without it, the Python has no allhands.
-const DESCRIBE_BEGINS: &[u8] = b"allhands describes this Python";
+/// The line of [`DESCRIBE`] that tells a failed description from a Python without allhands.
+const HAS_ALLHANDS: &[u8] = b"has allhands";
 
 /// These run the script that their first argument names, as Python does.
 const INTERPRETERS: [&str; 9] =
@@ -171,7 +172,7 @@ impl Program {
 
         // The environment's hooks may have printed before.
         let mut lines = described.stdout.trim_ascii_end().rsplit(|byte| *byte == b'\n');
-        if !lines.clone().any(|line| line == DESCRIBE_BEGINS) {
+        if !lines.clone().any(|line| line == HAS_ALLHANDS) {
             return Ok(None);
         }
         let errors = String::from_utf8_lossy(&described.stderr);
