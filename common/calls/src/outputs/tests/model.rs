@@ -180,6 +180,8 @@ struct User {
     texts: BTreeSet<String>,
     /// The files that the user has written while a task's outputs were arriving.
     recent_writes: Tree,
+    /// The texts that the user has written between two disk operations of a program.
+    racing_texts: BTreeSet<String>,
 }
 
 impl User {
@@ -193,12 +195,13 @@ impl User {
         self.texts.remove(&fs::read_to_string(self.disk.resolve(path)).unwrap_or_default());
     }
 
-    fn write(&mut self, path: &Path, is_in_place: bool) {
+    fn write(&mut self, path: &Path, is_in_place: bool) -> String {
         let text = self.new_text("user");
         self.give_up(path);
         self.disk.write_as_user(path, &text, is_in_place);
         self.texts.insert(text.clone());
-        self.recent_writes.insert(fold(self.disk, path), Node::File(text));
+        self.recent_writes.insert(fold(self.disk, path), Node::File(text.clone()));
+        text
     }
 }
 
@@ -232,7 +235,13 @@ impl World {
         let disk = SimulatedDisk::start(weaknesses, tops);
         let central = has_central.then(|| roots[0].with_file_name("state"));
         let settings = Settings { central, ..Settings::default() };
-        let user = User { disk, text_count: 0, texts: BTreeSet::new(), recent_writes: Tree::new() };
+        let user = User {
+            disk,
+            text_count: 0,
+            texts: BTreeSet::new(),
+            recent_writes: Tree::new(),
+            racing_texts: BTreeSet::new(),
+        };
         let world = Self {
             _directories: directories,
             disk,
@@ -266,8 +275,8 @@ impl World {
         let (mut user, disk) = (self.user.borrow_mut(), self.disk);
         let path = |(root, name): Place| self.path((root, name % (NAMES.len() - 1)));
         match edit {
-            Edit::Write(place) => user.write(&path(place), true),
-            Edit::Save(place) => user.write(&path(place), false),
+            Edit::Write(place) => _ = user.write(&path(place), true),
+            Edit::Save(place) => _ = user.write(&path(place), false),
             Edit::Rename(from, to) => {
                 let [from, to] = [from, (from.0, to)].map(|place| disk.resolve(&path(place)));
                 if from.exists() && from != to && to.parent().unwrap().exists() {
@@ -364,7 +373,9 @@ impl World {
                 // No program can notice a file that appears just before its plain rename.
                 let is_target = renamed_to.is_some_and(|to| fold(disk, to) == fold(disk, path));
                 if !is_target || is_in_place && disk.stat(path).is_ok() {
-                    user.borrow_mut().write(path, is_in_place);
+                    let mut user = user.borrow_mut();
+                    let text = user.write(path, is_in_place);
+                    user.racing_texts.insert(text);
                 }
             }
             if faults.other_machine == number && disk.weaknesses.has_local_locks {
@@ -542,7 +553,10 @@ impl World {
                 if file.kind == ChangeKind::Unknown
                     && file.path.extension() == Some("slot".as_ref())
                 {
-                    missing.remove(&fs::read_to_string(&file.path).unwrap());
+                    let text = fs::read_to_string(&file.path).unwrap();
+                    if self.user.borrow().racing_texts.contains(&text) {
+                        missing.remove(&text);
+                    }
                     continue;
                 }
 
