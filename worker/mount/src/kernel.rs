@@ -189,7 +189,7 @@ impl Filesystem for Requests {
             _ => return reply.error(Errno::EPERM),
         };
         self.reply_with_node(request, reply, |tree| {
-            tree.create((parent.0, name), body, mode.bits().into())
+            tree.create((parent.0, name), body, mode.bits())
         });
     }
 
@@ -206,7 +206,7 @@ impl Filesystem for Requests {
     ) {
         let body = Some(Body::Directory(Directory::default()));
         self.reply_with_node(request, reply, |tree| {
-            tree.create((parent.0, name), body, mode.bits().into())
+            tree.create((parent.0, name), body, mode.bits())
         });
     }
 
@@ -286,7 +286,7 @@ impl Filesystem for Requests {
         reply: ReplyCreate,
     ) {
         let created = self.tree.with(|tree| {
-            let id = tree.create((parent.0, name), None, mode.bits().into())?;
+            let id = tree.create((parent.0, name), None, mode.bits())?;
             let (attributes, _) = tree.hand_out(request.pid(), id)?;
             Ok((attributes, tree.open_new(request.pid(), id, to_flags(flags))?))
         });

@@ -363,14 +363,14 @@ impl Tree {
         &mut self,
         place: Place<'_>,
         body: Option<Body>,
-        mode: u32,
+        mode: u16,
     ) -> Result<NodeId> {
         self.check_free(place)?;
         let writing = if let Some(Body::Link(_)) = body { Writing::Anew } else { Writing::None };
         self.note_name_change(place, Usage { writing, ..Usage::default() })?;
         let layer = Arc::clone(&self.node(place.0)?.layer);
         let body = body.unwrap_or_else(|| Body::File(Data::Memory(Arc::default())));
-        self.insert(place, |_| Node::new(layer, body, mode as u16 & 0o7777))
+        self.insert(place, |_| Node::new(layer, body, mode))
     }
 
     fn check_free(&mut self, place: Place<'_>) -> Result<()> {
