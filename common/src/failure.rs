@@ -95,7 +95,8 @@ pub enum Cause {
         /// The codec's error.
         message: String,
     },
-    /// The program cannot run on the worker, or has no such function.
+    /// The program cannot run on the worker, or has no such function. Or the task was refused,
+    /// because its result or its files would have been wrong.
     Program { message: String },
     /// No worker has the resources that the task needs.
     Unplaceable {

@@ -245,17 +245,28 @@ impl Commands {
 
     fn next_row(&mut self) -> anyhow::Result<Option<Row>> {
         if self.line.shuffles && self.shuffled.is_none() {
-            let rows = std::iter::from_fn(|| self.next_combination().transpose());
-            let mut rows = rows.take(SHUFFLED_MAX + 1).collect::<anyhow::Result<Vec<_>>>()?;
-            ensure!(rows.len() <= SHUFFLED_MAX, "`--shuf` takes at most ten million combinations");
-            fastrand::shuffle(&mut rows);
-            self.shuffled = Some(rows);
+            self.shuffled = Some(self.shuffle()?);
         }
 
         match &mut self.shuffled {
             Some(rows) => Ok(rows.pop()),
             None => self.next_combination(),
         }
+    }
+
+    /// Reads all combinations.
+    fn shuffle(&mut self) -> anyhow::Result<Vec<Row>> {
+        const TOO_MANY: &str =
+            "`--shuf` takes at most ten million combinations: leave it out, or split the values";
+
+        // Counting is much quicker than combining, but a pipe cannot be counted.
+        ensure!(self.product.count().is_none_or(|count| count <= SHUFFLED_MAX as u64), TOO_MANY);
+        let rows = std::iter::from_fn(|| self.next_combination().transpose());
+        let mut rows = rows.take(SHUFFLED_MAX + 1).collect::<anyhow::Result<Vec<_>>>()?;
+        ensure!(rows.len() <= SHUFFLED_MAX, TOO_MANY);
+
+        fastrand::shuffle(&mut rows);
+        Ok(rows)
     }
 
     /// The next rows of all sources, as one.

@@ -311,10 +311,11 @@ impl<M: OnError> Parallel<M> {
     ///
     /// With `1`, arguments and results are still encoded and decoded. Calls run on the cluster, one
     /// at a time, if they have an option that a thread cannot honour: [`env`](Self::env),
-    /// [`files`](Self::files), [`initializer`](Self::initializer), [`timeout`](Self::timeout),
-    /// [`deadline`](Self::deadline), [`resources`](Self::resources), [`group`](Self::group),
-    /// [`replicas`](Self::replicas), [`resume`](Self::resume), a cache, or [`on`](Self::on) with a
-    /// cluster that is not embedded. If the first call has one, all calls run there.
+    /// [`files`](Self::files), [`share`](Self::share), [`initializer`](Self::initializer),
+    /// [`timeout`](Self::timeout), [`deadline`](Self::deadline), [`resources`](Self::resources),
+    /// [`group`](Self::group), [`replicas`](Self::replicas), [`resume`](Self::resume), a cache, a
+    /// detached job, or [`on`](Self::on) with a cluster that is not embedded. If the first call has
+    /// one, all calls run there.
     pub fn n_jobs(mut self, n: i32) -> Self {
         self.options.call_options.n_jobs = Some(n);
         self.options.is_n_jobs_invalid = false;

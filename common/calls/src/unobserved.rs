@@ -201,13 +201,14 @@ impl UnobservedFailures {
     }
 }
 
-/// The call in `row`, and its failure. Without a `cause`, its function has returned an error.
+/// The call in `row`, and its failure. Without a `cause`, its function has returned an error, or
+/// has raised one.
 fn describe(segment: &Segment, row: u32, cause: Option<Cause>) -> String {
     let description = segment.failure_description(row).unwrap_or("a call");
     let (call, error) = description.split_once('\n').unwrap_or((description, ""));
     match cause {
         Some(cause) => format!("{call}: {cause}"),
-        None => format!("{call}: returned Err({error})"),
+        None => format!("{call}: {error}"),
     }
 }
 
@@ -249,7 +250,7 @@ mod tests {
         let task = |index| TaskId { batch: BatchId([7; 16]), index };
         let mut unobserved = UnobservedFailures::default();
         unobserved.record(task(0), &segment, &[], || ());
-        let first = "f(2): returned Err(no such page)".to_owned();
+        let first = "f(2): no such page".to_owned();
         assert_eq!(unobserved.count_and_first(), Some((2, first)));
         unobserved.mark_read(task(2));
         assert_eq!(

@@ -122,6 +122,13 @@ fn shuffled_line_has_each_command_once() {
 }
 
 #[test]
+fn too_many_combinations_to_shuffle_are_refused() {
+    let source = [":::", "0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
+    let words = [&["--shuf"][..], &source.repeat(12)].concat();
+    assert!(refusal(&words).contains("ten million"));
+}
+
+#[test]
 fn long_command_is_refused_with_its_limit() {
     assert_eq!(texts(&[":::", &"a".repeat(COMMAND_BYTES_MAX)]).len(), 1);
     assert!(refusal(&["e", ":::", &"a".repeat(COMMAND_BYTES_MAX)]).contains("128 KiB"));
