@@ -245,6 +245,11 @@ impl Oracle {
             {
                 true
             }
+            Some(Cause::Expired { .. })
+                if self.end_of(of.task).is_some_and(|end| self.was_never_there(end.batch)) =>
+            {
+                true
+            }
             Some(Cause::ResultLost { .. }) if self.may_be_lost(of.task) => true,
             None if matches!(there, Some(Seen::Value(_))) => self
                 .end_of(of.task)

@@ -25,6 +25,7 @@ use allhands_common::failure::Cause;
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, BatchId, BootId, JobId, WorkerId};
 use allhands_common::program::{Platform, ProgramId};
+use allhands_common::range::RangeSet;
 use allhands_common::resident::Replica;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -134,6 +135,8 @@ pub(super) struct Worker {
     /// Whether the worker has timed out although its connection is still open. Its attempts have
     /// been abandoned.
     is_declared_lost: bool,
+    /// The tasks whose outcomes it has reported since then.
+    reported_while_lost: SortedMap<AttemptId, RangeSet>,
     /// Whether the worker is shutting down and accepts no new tasks.
     pub(super) draining: bool,
     /// Whether it drains because its spot machine is about to be taken back.
@@ -442,6 +445,7 @@ impl Workers {
                 long_running_ranges,
                 is_present: false,
                 is_declared_lost: false,
+                reported_while_lost: SortedMap::new(),
                 draining: new.draining,
                 has_notice: false,
                 serves: self.announced.remove(&id).unwrap_or(Serves::Anybody),

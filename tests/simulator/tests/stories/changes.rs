@@ -96,6 +96,18 @@ fn worker_declared_lost_rejoins_on_its_next_message() {
 }
 
 #[test]
+fn task_runs_again_if_a_lost_workers_failure_overtakes_the_heartbeat_that_restores_it() {
+    let mut leader = Leader::with_workers(1, 1);
+    leader.submit(0, 1, single());
+    leader.wait(2001);
+    let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
+    leader.end(1, attempt(0), 0, range(0, 1), how);
+
+    let running = vec![held(attempt(0), batch(0), &[range(0, 1)], &[])];
+    assert_eq!(runs(&leader.heartbeat(1, 1, 1, running)), [(1, attempt(1), range(0, 1))]);
+}
+
+#[test]
 fn stale_heartbeat_that_lists_a_failed_attempt_does_not_prevent_the_retry() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..single() });

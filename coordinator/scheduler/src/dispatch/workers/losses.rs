@@ -11,9 +11,9 @@ use allhands_common::resources::Resources;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::WorkerLoss;
-use allhands_common::wire::worker::InventoryEntry;
+use allhands_common::wire::worker::{InventoryEntry, RangeEnd, RangeReport};
 
-use super::Workers;
+use super::{Worker, Workers};
 use crate::dispatch::attempts::NOT_YET_SENT;
 use crate::dispatch::attempts::report::ReportOrigin;
 use crate::dispatch::handlers::AttemptHandler;
@@ -36,6 +36,18 @@ impl LostWorker {
     pub(in crate::dispatch) fn view(&self, now: Instant) -> WorkerLoss {
         let ago_ms = u64::try_from(now.since(self.lost_at).as_millis()).unwrap_or(u64::MAX);
         WorkerLoss { ago_ms, silent: self.was_connected }
+    }
+}
+
+impl Worker {
+    /// The heartbeat that restores a lost worker may be older than its last reports.
+    pub(super) fn note_reports_if_lost(&mut self, reports: &[RangeReport]) {
+        if !self.is_declared_lost {
+            return;
+        }
+        for report in reports.iter().filter(|it| matches!(it.end, RangeEnd::Ran { .. })) {
+            self.reported_while_lost.entry(report.attempt).or_default().insert(report.range);
+        }
     }
 }
 
@@ -139,6 +151,7 @@ impl Dispatcher {
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         self.workers.lost.remove(&id);
         worker.is_declared_lost = false;
+        let mut reported = core::mem::take(&mut worker.reported_while_lost);
         out.push(Action::Propose(Command::JoinWorker {
             worker: id,
             boot: worker.boot_id,
@@ -148,11 +161,14 @@ impl Dispatcher {
         self.workers.update(id, |worker| worker.is_present = true);
         self.workers.flush_delayed_orders(id);
         self.timers.set(now + self.config.worker_timeout, Timer::WorkerTimeout(id));
-        // The worker has already reported its unacknowledged outcomes, and will not repeat them.
-        let open: Vec<InventoryEntry> = held
-            .iter()
-            .map(|held| InventoryEntry { unacknowledged: Vec::new(), ..held.clone() })
-            .collect();
+
+        // The worker will not repeat the outcomes that it has reported, so none is waited for.
+        let without_reported = |held: &InventoryEntry| {
+            let reported = reported.remove(&held.attempt).unwrap_or_default();
+            let unfinished = held.unfinished.iter().flat_map(|it| reported.gaps(*it)).collect();
+            InventoryEntry { unfinished, unacknowledged: Vec::new(), ..held.clone() }
+        };
+        let open: Vec<InventoryEntry> = held.iter().map(without_reported).collect();
         self.attempt_handler(now, state).adopt_reported_attempts(id, &open);
         self.blob_handler().reinstate_store(id, out);
     }

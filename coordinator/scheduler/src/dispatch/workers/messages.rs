@@ -80,6 +80,7 @@ impl Dispatcher {
 
             // Its tasks, and what they ask for.
             FromWorker::Report { last_processed_orders, ranges } => {
+                worker.note_reports_if_lost(&ranges);
                 self.workers.forget_processed_outcomes(id, last_processed_orders);
                 for report in ranges {
                     self.attempt_handler(now, state).handle_report(id, report, out);
