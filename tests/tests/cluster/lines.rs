@@ -22,10 +22,17 @@ fn script(user: &User<'_>, text: &str) -> Command {
 /// Runs `line` with no setting. Only the workers that relocate files need one, since they copy.
 fn on_both_kinds_of_workers(line: &str, check: impl Fn(&str, &str)) {
     with_both_kinds_of_workers(|dev, relocates| {
-        let mut command = script(&User::new(dev), line);
-        let (_, out, errors) = run(command.envs(relocates.then_some(("ALLHANDS_SHARE", "."))));
+        let (out, errors) = run_line(dev, relocates, line);
         check(&out, &errors);
     });
+}
+
+/// Returns the output and the errors.
+fn run_line(dev: &Dev, relocates: bool, line: &str) -> (String, String) {
+    let user = User::new(dev);
+    let share = relocates.then_some(("ALLHANDS_SHARE", "."));
+    let (_, out, errors) = run(script(&user, line).envs(share));
+    (out, errors)
 }
 
 pub(crate) fn commands_get_their_files_functions_and_tools_and_failed_ones_return_theirs() {
@@ -71,7 +78,12 @@ pub(crate) fn history_has_the_commands_that_fail_with_large_files_or_by_overlapp
         parallel 'head -c 3000000 /dev/urandom >part; echo half done >&2; exit {}' ::: 4; last 0
         wc -c <part; echo 0 >sum
         parallel 'n=$(cat sum); echo $((n + {})) >sum' ::: 1 2; last 1"#;
-    on_both_kinds_of_workers(line, |out, errors| {
+    for flag in [None, Some("--relocate")] {
+        // The numbers of the jobs are known only on a new cluster.
+        let flags = ["--coordinators=1", "--workers=2", "--slots=1"].into_iter().chain(flag);
+        let Some(dev) = Dev::start_hidden(&Vec::from_iter(flags)) else { return };
+        let (out, errors) = run_line(&dev, flag.is_some(), line);
+
         let [counts, first, bytes, later_counts, overlap] = Vec::from_iter(out.lines())[..] else {
             panic!("{out}{errors}")
         };
@@ -79,7 +91,7 @@ pub(crate) fn history_has_the_commands_that_fail_with_large_files_or_by_overlapp
         assert!(first.ends_with("exit status 4: half done") && bytes == "3000000", "{out}");
         assert!(later_counts.starts_with("tasks 2  done 1  failed 1"), "{later_counts}");
         assert!(overlap.contains("two tasks"), "{overlap}");
-    });
+    }
 }
 
 pub(crate) fn commands_return_links_appends_and_what_is_written_after_their_shell() {
