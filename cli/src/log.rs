@@ -16,7 +16,9 @@ const DAEMON_FILTER: &str = "info,raft_log=warn,chunked_wal=warn,openraft=warn,o
                       openraft::core::raft_core=error,openraft::replication=error,\
                       openraft::engine::handler::replication_handler=error,\
                       openraft::replication::snapshot_transmitter=warn,fuser=error";
-const COMMAND_FILTER: &str = "warn";
+
+/// quinn warns of each address that has no route, even if another address of the same host works.
+const COMMAND_FILTER: &str = "warn,quinn_udp=error";
 
 /// Applies to the modules that the user's filter does not name, unless that filter sets a general
 /// level.
