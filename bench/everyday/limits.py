@@ -1,9 +1,10 @@
 """Gives allhands inputs far beyond its limits, and checks that each works or is refused.
 
-    python bench/everyday/limits.py [NAME ...]
+    python bench/everyday/limits.py target/release/limits [NAME ...]
 
 Each trial runs without a cluster, and on workers that do not see its folder. It fails if it hangs,
-crashes, or takes too much memory. It needs root, psutil, NumPy and an optimised wheel.
+crashes, or takes too much memory. It needs root, psutil, NumPy and an optimised wheel. The
+first argument is the program with the trials in Rust, from `bench/loops`.
 """
 
 import os
@@ -141,16 +142,20 @@ def run(line: str, folder: Path, environment: dict[str, str]) -> tuple[bool, str
     return True, f"is refused: {last}"
 
 
-def main(names: list[str]) -> None:
+def main(rust: Path, names: list[str]) -> None:
     commands = Path(sys.executable).parent
+    in_rust = subprocess.check_output([rust], text=True).split()
+    lines = dict.fromkeys(PROGRAMS, "exec python program.py") | COMMANDS
+    lines |= {f"rust_{name}": f'exec "$RUST" {name}' for name in in_rust}
+
     failed = []
-    for name in names or [*PROGRAMS, *COMMANDS]:
-        line = COMMANDS.get(name, "exec python program.py")
+    for name in names or lines:
+        line = lines[name]
 
         # A trial may leave its cluster broken, and folders too deep for `shutil`.
         home = Path(tempfile.mkdtemp())
         (user := home / "user").mkdir()
-        alone = variables(commands, None, home)
+        alone = variables(commands, rust, home)
         with dev_cluster(commands, home / "cluster", user) as cluster:
             places = {} if "allhands run" in line else {"without a cluster": alone}
             places["on a cluster"] = alone | {"ALLHANDS_CLUSTER": str(cluster)}
@@ -170,4 +175,4 @@ def main(names: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main(Path(sys.argv[1]).resolve(), sys.argv[2:])
