@@ -23,6 +23,7 @@ use allhands_common::wire::executor::{
     WRITERS_MAX,
 };
 use allhands_os::fd_passing;
+use allhands_os::open_files;
 use allhands_os::own_threads;
 use allhands_store::map::FileRange;
 use allhands_store::pieces::PiecesWriter;
@@ -161,7 +162,10 @@ fn send_to_store(
 ) -> Result<BlobRef, Cause> {
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
-        message: format!("sending {bytes} bytes to the worker for storage failed: {error}"),
+        message: format!(
+            "sending {bytes} bytes to the worker for storage failed: {error}{}",
+            open_files::advice_for_error(&error)
+        ),
     };
     let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
     let file =
