@@ -131,6 +131,11 @@ impl State {
         self.free_lanes.len() > EXTRA_LANES as usize
     }
 
+    /// Whether a thread or a future waits for a lane to resume its task in.
+    fn has_resuming_tasks(&self) -> bool {
+        self.resuming_threads > 0 || !self.woken_futures.is_empty()
+    }
+
     /// Whether a woken future could get a lane, but no thread is idle to run it.
     fn lacks_thread(&self, lanes: u32) -> bool {
         !self.woken_futures.is_empty()
@@ -270,8 +275,13 @@ impl Lanes {
             }
         }
         state.free_lanes.push(lane);
+
+        // Thousands of threads may leave one load, and each would wake all that have left before.
+        let is_wanted = state.has_resuming_tasks() || !state.queued_loads.is_empty();
         drop(state);
-        self.changed.notify_all();
+        if is_wanted {
+            self.changed.notify_all();
+        }
     }
 
     /// Takes a lane without waiting, for the executor's only task thread.
@@ -347,7 +357,7 @@ impl Lanes {
 
     /// Counts one more task as waiting to resume.
     fn add_resuming(&self, state: &mut State) {
-        if state.resuming_threads == 0 && state.woken_futures.is_empty() {
+        if !state.has_resuming_tasks() {
             state.last_handover = Instant::now();
         }
         self.resume_backlog.fetch_add(1, Ordering::Relaxed);
@@ -382,7 +392,7 @@ impl Lanes {
 
     /// After a resuming task got its lane, wakes the threads that may now resume or start tasks.
     fn notify_after_resume(&self, state: MutexGuard<'_, State>) {
-        let wait = state.resuming_threads > 0 || !state.woken_futures.is_empty();
+        let wait = state.has_resuming_tasks();
         drop(state);
         if wait || !self.must_yield() {
             self.changed.notify_all();
