@@ -7,7 +7,11 @@ use std::thread;
 
 use crate::support::{Dev, MOUNT_NAMESPACE, can_unshare};
 
-/// The clusters that no test is using, each with the arguments that started it.
+/// An idle cluster of a debug build takes about a fifteenth of a core.
+const IDLE_MAX: usize = 3;
+
+/// The clusters that no test is using, each with the arguments that started it. The first has been
+/// idle for longest.
 static IDLE: Mutex<Vec<(String, Dev)>> = Mutex::new(Vec::new());
 
 /// A cluster that one test has to itself, and that others may use before and after it. The test
@@ -46,8 +50,14 @@ impl Drop for Reused {
     fn drop(&mut self) {
         // Reuse the cluster only after a success, because a failed test may have left it in any
         // state.
-        if !thread::panicking() {
-            IDLE.lock().unwrap().push((self.arguments.clone(), self.dev.take().unwrap()));
+        if thread::panicking() {
+            return;
+        }
+
+        let mut idle = IDLE.lock().unwrap();
+        idle.push((self.arguments.clone(), self.dev.take().unwrap()));
+        if idle.len() > IDLE_MAX {
+            idle.remove(0);
         }
     }
 }
