@@ -38,7 +38,8 @@ def test_private_subnet_tags_and_a_role_that_reads_s3(ec2, laptop):
     said = laptop.run(f"""
         {UP} --subnet {ec2.private_subnet} --ssh-from 10.0.0.0/8,192.0.2.7 --tag 'team=a, b' \\
             --instance-profile reader --disk-gib 90 --coordinator-disk-gib 20 --disk-speed 1000
-        $BUILT/storage/bin/python program.py storage http://{STORAGE[0]}:{STORAGE[1]}
+        ALLHANDS_WITHOUT_ENV='AWS_*' \\
+            $BUILT/storage/bin/python program.py storage http://{STORAGE[0]}:{STORAGE[1]}
         aws s3 cp s3://data/out/a.txt -""")
     assert "['key-of-reader']\nHELLO" in said
     assert "waiting for the coordinators to boot" in said
